@@ -53,11 +53,11 @@ class Module:
         self._tree = ast.parse(_pyx_outline(text) if self.is_pyx else text)
         self._bindings: dict[str, list[ast.stmt]] = defaultdict(list)
         for statement in _statements(self._tree.body):
-            for bound in _bound_names(statement):
-                self._bindings[bound].append(statement)
+            for bound_name in _bound_names(statement):
+                self._bindings[bound_name].append(statement)
         for names in re.findall(r"  global (.*)", text):
-            for bound in names.split(", "):
-                self._bindings[bound] = []
+            for bound_name in names.split(", "):
+                self._bindings[bound_name] = []
 
     def __getitem__(self, name: str) -> Any:
         """Return the value of a top-level name; raise KeyError if it is unknown."""
@@ -136,7 +136,7 @@ class Project:
         """Return a module by its dotted name; None if it is not one of the project's."""
         if name not in self._modules:
             stem = name.replace(".", "/")
-            paths = (Path(stem + ending) for ending in (".pyx", ".py", "/__init__.py"))
+            paths = (Path(stem + suffix) for suffix in (".pyx", ".py", "/__init__.py"))
             path = next(filter(Path.exists, paths), None)
             self._modules[name] = None if path is None else Module(self, name, path)
         return self._modules[name]
@@ -180,13 +180,13 @@ class Project:
         for owner in parents:
             for ancestor in _lineage(owner, parents)[1:]:
                 overridden[ancestor] |= methods[owner]
-        found = []
+        direct = []
         for owner in parents:
             lineage = reversed(_lineage(owner, parents))
             definers = {name: ancestor for ancestor in lineage for name in methods[ancestor]}
             names = definers.keys() - overridden[owner]
-            found += [DirectMethod(owner, name, definers[name]) for name in sorted(names)]
-        return [method for method in found if method.definer.module not in pyx_modules]
+            direct += [DirectMethod(owner, name, definers[name]) for name in sorted(names)]
+        return [method for method in direct if method.definer.module not in pyx_modules]
 
 
 def _pyx_outline(text: str) -> str:

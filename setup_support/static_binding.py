@@ -52,17 +52,17 @@ def find_static_bindings(
     module, prefix, reachable = project.find_module(name), mangle(name), {name, *library_modules}
     assert module is not None
     declarations = source.with_suffix(".pxd") if source.suffix == ".py" else source
-    declared = set(re.findall(r"\w+", declarations.read_text(encoding="utf-8")))
-    called = set(re.findall(r"\.(\w+)\(", source.read_text(encoding="utf-8")))
+    declared_names = set(re.findall(r"\w+", declarations.read_text(encoding="utf-8")))
+    called_names = set(re.findall(r"\.(\w+)\(", source.read_text(encoding="utf-8")))
     constants = {
         f"__pyx_v_{prefix}{constant}": value
         for constant, value in module.integer_constants().items()
-        if constant in declared
+        if constant in declared_names
     }
     methods = {
         (_vtable_name(owner), method): f"__pyx_f_{mangle('.'.join(definer))}{method}"
         for owner, method, definer in project.direct_methods
-        if method in called and owner.module in reachable
+        if method in called_names and owner.module in reachable
     }
     return StaticBindings(prefix, tuple(sorted(map(mangle, reachable))), constants, methods)
 
@@ -85,19 +85,19 @@ def _bind_functions(code: str, bindings: StaticBindings) -> str:
 
     Each pointer is still imported, under another name, because that initialises its module.
     """
-    bound = set()
+    bound_names = set()
 
     def declare(match: re.Match[str]) -> str:
         result, function, parameters = match.groups()
         if not function.removeprefix("__pyx_f_").startswith(bindings.library_prefixes):
             return match[0]
-        bound.add(function)
+        bound_names.add(function)
         return f"{HIDDEN} {result}{function}{parameters}; static void (*unused{function})(void);"
 
     code = IMPORTED_FUNCTION.sub(declare, code)
     return re.sub(
         r"(?<=\(void \(\*\*\)\(void\)\)&)__pyx_f_\w+",
-        lambda match: f"unused{match[0]}" if match[0] in bound else match[0],
+        lambda match: f"unused{match[0]}" if match[0] in bound_names else match[0],
         code,
     )
 

@@ -60,7 +60,7 @@ def _roll_back_upgrade(reason: str) -> None:
         roll_back_upgrade(reason)
 
 
-def _exit_with_error(*sentences: str, status: int = ExitStatus.FAILED) -> None:
-    for sentence in sentences:
-        print(sentence, file=sys.stderr)
+def _exit_with_error(*messages: str, status: int = ExitStatus.FAILED) -> None:
+    for message in messages:
+        print(message, file=sys.stderr)
     raise SystemExit(status)

@@ -67,7 +67,7 @@ class CdrMerger:
         print(f"{self._cdrs_read} CDRs read: {counts}.", file=self._diagnostics_stream)
 
     def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
-        self._problem_count, self._has_non_cdr_text, before = 0, False, self._cdrs_read
+        self._problem_count, self._has_non_cdr_text, cdrs_read_before = 0, False, self._cdrs_read
         report = partial(self._report_problem, name)
         try:
             with open(os.dup(0) if name == STANDARD_INPUT else name, "rb") as file:
@@ -90,7 +90,7 @@ class CdrMerger:
                     )
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
-        if self._cdrs_read == before and self._has_non_cdr_text:
+        if self._cdrs_read == cdrs_read_before and self._has_non_cdr_text:
             report(
                 SkippedInput(
                     0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA
@@ -101,9 +101,9 @@ class CdrMerger:
         self.has_read_all_cdrs &= problem.kind != PROBLEM_DAMAGED_DATA
         self._has_non_cdr_text |= problem.kind == PROBLEM_NON_CDR_TEXT
         self._problem_count += 1
-        where = f"{name}:{problem.line}" if problem.line else name
+        location = f"{name}:{problem.line}" if problem.line else name
         if self._problem_count <= MAX_PROBLEMS_SHOWN:
-            print(f"{where}: {problem.text}.", file=self._diagnostics_stream)
+            print(f"{location}: {problem.text}.", file=self._diagnostics_stream)
         elif self._problem_count == MAX_PROBLEMS_SHOWN + 1:
             print(f"{name}: further problems are not shown.", file=self._diagnostics_stream)
 

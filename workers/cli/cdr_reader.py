@@ -75,8 +75,8 @@ class CdrReader:
             start, cdr = self._read_position, self._decode_object()
             if cdr is None:
                 skipped_line = skipped_line if skipped else self._line_number_at(start)
-                following = self._buffered_text.find("{", start + 1)
-                self._read_position = len(self._buffered_text) if following < 0 else following
+                next_start = self._buffered_text.find("{", start + 1)
+                self._read_position = len(self._buffered_text) if next_start < 0 else next_start
                 skipped = (skipped + self._buffered_text[start : self._read_position])[
                     :MAX_CDR_CHARS
                 ]
@@ -100,7 +100,7 @@ class CdrReader:
             self._report_skipped_text(skipped_line, skipped, True)
 
     def _report_skipped_text(self, line: int, text: str, is_last: bool) -> None:
-        shown = ascii(text.splitlines()[0][:40])
+        excerpt = ascii(text.splitlines()[0][:40])
         if is_last and text.startswith("{") and "\n" not in text and not _is_json(text):
             # The server writes that CDR again, and removes the line unless the file was rotated.
             self._report_problem(
@@ -109,10 +109,12 @@ class CdrReader:
         elif '"' in text or "{" in text:
             reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
             self._report_problem(
-                SkippedInput(line, f"not a CDR ({reason}): {shown}", PROBLEM_DAMAGED_DATA)
+                SkippedInput(line, f"not a CDR ({reason}): {excerpt}", PROBLEM_DAMAGED_DATA)
             )
         else:
-            self._report_problem(SkippedInput(line, f"text skipped: {shown}", PROBLEM_NON_CDR_TEXT))
+            self._report_problem(
+                SkippedInput(line, f"text skipped: {excerpt}", PROBLEM_NON_CDR_TEXT)
+            )
 
     def _decode_object(self) -> CdrFields | None:
         """Return the CDR at the read position and advance past it; None if there is none."""
@@ -156,8 +158,10 @@ class CdrReader:
             stream = self._decompress(file)
             while stream is not None and (data := stream.read1(MAX_CDR_CHARS)):
                 if decoder is None:
-                    make = codecs.getincrementaldecoder(encoding or json.detect_encoding(data))
-                    decoder = io.IncrementalNewlineDecoder(make("surrogateescape"), True)
+                    decoder_class = codecs.getincrementaldecoder(
+                        encoding or json.detect_encoding(data)
+                    )
+                    decoder = io.IncrementalNewlineDecoder(decoder_class("surrogateescape"), True)
                 yield decoder.decode(data)
         except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
             reason = getattr(error, "strerror", None) or error

@@ -58,11 +58,11 @@ def command(
 ) -> Callable[[CommandFunctionT], CommandFunctionT]:
     """Register the decorated function as a subcommand; its docstring is the help text."""
 
-    def taken(work: CommandFunctionT) -> CommandFunctionT:
-        COMMANDS.append(Subcommand(name, work, arguments, free_args_usage))
-        return work
+    def register(handler: CommandFunctionT) -> CommandFunctionT:
+        COMMANDS.append(Subcommand(name, handler, arguments, free_args_usage))
+        return handler
 
-    return taken
+    return register
 
 
 def declare_argument(*names: str, **options: Any) -> SubcommandArgument:
@@ -95,44 +95,46 @@ def run_command(argv: list[str]) -> int | None:
     """Parse the command line, run the subcommand and return its exit status."""
     # a parser for one command is faster to build
     subcommands = [command for command in COMMANDS if [command.name] == argv[:1]]
-    args, rest = _build_main_parser(subcommands or COMMANDS).parse_known_args(argv)
+    args, extra_args = _build_main_parser(subcommands or COMMANDS).parse_known_args(argv)
     values = vars(args)
     parser: ArgumentParser = values.pop("parser")
-    work: Callable[..., int | None] | None = values.pop("work", None)
-    if work is None:
+    handler: Callable[..., int | None] | None = values.pop("work", None)
+    if handler is None:
         parser.print_help(sys.stderr)
         return EXIT_USAGE
     if "words" in values:
-        if "--" in rest:
-            rest.remove("--")
-        values["words"] = rest
-    elif "config" in values and (files := [word for word in rest if Path(word).is_file()]):
+        if "--" in extra_args:
+            extra_args.remove("--")
+        values["words"] = extra_args
+    elif "config" in values and (files := [word for word in extra_args if Path(word).is_file()]):
         print(f"sipherd: did you mean `{parser.prog} -c {files[0]}`?", file=sys.stderr)
         return EXIT_USAGE
-    elif rest:
-        parser.error(f"unknown arguments: {' '.join(rest)}")
-    return work(**values)
+    elif extra_args:
+        parser.error(f"unknown arguments: {' '.join(extra_args)}")
+    return handler(**values)
 
 
 def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
-    top = _make_parser(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
-    top.add_argument(
+    main_parser = _make_parser(
+        ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd"
+    )
+    main_parser.add_argument(
         "--version",
         action=PrintVersionAction,
         nargs=0,
         default=SUPPRESS,
         help="print the version and exit",
     )
-    groups = {"": top.add_subparsers(title="commands", metavar="COMMAND")}
+    groups = {"": main_parser.add_subparsers(title="commands", metavar="COMMAND")}
     for command in commands:
         group, _, name = command.name.rpartition(" ")
         if group not in groups:
-            about = COMMAND_GROUP_HELP[group]
-            parser = _make_parser(groups[""].add_parser, about, name=group, help=about)
+            group_help = COMMAND_GROUP_HELP[group]
+            parser = _make_parser(groups[""].add_parser, group_help, name=group, help=group_help)
             groups[group] = parser.add_subparsers(title="commands", metavar="COMMAND")
-        about = command.handler.__doc__ or ""
-        summary = about.partition("\n")[0].partition(". ")[0].removesuffix(".")
-        parser = _make_parser(groups[group].add_parser, about, name=name, help=f"{summary}.")
+        group_help = command.handler.__doc__ or ""
+        summary = group_help.partition("\n")[0].partition(". ")[0].removesuffix(".")
+        parser = _make_parser(groups[group].add_parser, group_help, name=name, help=f"{summary}.")
         parser.set_defaults(work=command.handler)
         for names, options in command.arguments:
             parser.add_argument(*names, **options)
@@ -141,16 +143,16 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
                 f"{parser.format_usage().partition(': ')[2].strip()} {command.free_args_usage}"
             )
             parser.set_defaults(words=[])
-    return top
+    return main_parser
 
 
 def _make_parser(
     parser_factory: Callable[..., ArgumentParser], description: str, **options: Any
 ) -> ArgumentParser:
-    shape = partial(HelpFormatter, max_help_position=30, width=HELP_WIDTH)
+    formatter_class = partial(HelpFormatter, max_help_position=30, width=HELP_WIDTH)
     parser = parser_factory(
         description=description,
-        formatter_class=shape,
+        formatter_class=formatter_class,
         add_help=False,
         allow_abbrev=False,
         **options,
@@ -195,23 +197,23 @@ def check(config: Path) -> None:
     if settings.tls.certificate is not None:
         from workers.settings.certificates import TlsContexts
 
-        for sentence in TlsContexts(settings.tls).validity_warnings(time.time()):
-            print(f"{config}: {sentence}.")
+        for warning in TlsContexts(settings.tls).validity_warnings(time.time()):
+            print(f"{config}: {warning}.")
     from workers.settings.cluster_rules import find_cluster_config_warnings
     from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
     from workers.settings.node import guessable_secret_warnings
     from workers.settings.stir import stir_warnings
     from workers.supervisor.sockets import is_local_address
 
-    found = [
+    all_warnings = [
         *guessable_secret_warnings(settings.node),
         *find_cluster_config_warnings(settings),
         *script_config_warnings(script, file, settings),
         *missing_hold_music_warnings(settings),
         *stir_warnings(settings.stir, time.time()),
     ]
-    for sentence in (*found, *unreadable_file_warnings(settings)):
-        print(f"{config}: {sentence}.")
+    for warning in (*all_warnings, *unreadable_file_warnings(settings)):
+        print(f"{config}: {warning}.")
     for host in settings.listen.hosts:
         if not is_local_address(host):
             print(f"{config}: the address {host} is currently not assigned to this host.")
@@ -239,14 +241,14 @@ def keygen(file: Path, node: str) -> None:
     from workers.settings.cluster import read_cluster_secret_key
 
     if file.exists():
-        public = keys.derive_public_key(read_cluster_secret_key(file))
+        public_key = keys.derive_public_key(read_cluster_secret_key(file))
         print(f"{file} already exists and was not changed.")
     else:
-        public = keys.generate_key_pair(file)
+        public_key = keys.generate_key_pair(file)
         print(f"{file} contains the secret key: keep it on this node, as [cluster] key_file.")
-    print(f"The public key is {public}")
+    print(f"The public key is {public_key}")
     print("On every other node, in [cluster]:")
-    print(f'peer_keys = {{ {node} = "{public}" }}')
+    print(f'peer_keys = {{ {node} = "{public_key}" }}')
 
 
 @command(
@@ -346,18 +348,18 @@ def db_check(config: Path) -> None:
 
     settings = _load_config_file(config)
     for number, url in enumerate(settings.storage.urls):
-        for sentence in setup.describe_schema(url):
-            print(f"database {number}: {sentence}.")
+        for line in setup.describe_schema(url):
+            print(f"database {number}: {line}.")
     if _run_on_each_database(config, setup.check_database):
         raise SystemExit(1)
     faults = 0
     for url in settings.storage.sql_urls:
         number = settings.storage.urls.index(url)
-        for sentence in describe_invalid_rows(url, settings):
-            print(f"database {number}: {sentence}.")
+        for line in describe_invalid_rows(url, settings):
+            print(f"database {number}: {line}.")
             faults += 1
-        for sentence in find_opensips_differences(url, settings):
-            print(f"database {number}: differs from OpenSIPS: {sentence}.")
+        for line in find_opensips_differences(url, settings):
+            print(f"database {number}: differs from OpenSIPS: {line}.")
     if faults:
         raise SystemExit(1)
 
@@ -372,12 +374,12 @@ def db_add_user(user: str, config: Path) -> None:
     password = _read_password()
     realm = settings.auth.realm or domain
     _first_sql_url(settings)
-    is_kept, is_changed = settings.auth.calculate_ha1, False
+    store_plaintext, is_changed = settings.auth.calculate_ha1, False
     try:
         for url in _writable_urls(settings):
-            done = subscribers.add_user(url, name, domain, realm, password, is_kept)
+            outcome = subscribers.add_user(url, name, domain, realm, password, store_plaintext)
             is_changed = True
-            print(f"{done}.")
+            print(f"{outcome}.")
     finally:  # even if a later database is unreachable
         if is_changed:
             _notify_server(config, "auth_drop", {"user": name, "realm": domain})
@@ -438,7 +440,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
         raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
     for warning in users.warnings():
         print(f"sipherd: warning: {warning}.", file=sys.stderr)
-    written: set[tuple[str, str]] = set()
+    written_users: set[tuple[str, str]] = set()
     try:
         for url in _writable_urls(settings):
             database = f"database {settings.storage.urls.index(url)}"
@@ -446,7 +448,9 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
                 outcomes = users.write(url)
             except SipherdError as error:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
-            written.update(user for user in outcomes if outcomes[user] != WriteOutcome.UNCHANGED)
+            written_users.update(
+                user for user in outcomes if outcomes[user] != WriteOutcome.UNCHANGED
+            )
             results = list(outcomes.values())
             counts = (
                 f"{results.count(write_outcome)} {write_outcome.value}"
@@ -454,8 +458,8 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
             )
             print(f"{database}: {', '.join(counts)}.")
     finally:  # even if a later database is unreachable
-        drops = [{"user": name, "realm": domain} for name, domain in written]
-        for params in drops if len(drops) <= MAX_PER_USER_INVALIDATIONS else [{}]:
+        invalidations = [{"user": name, "realm": domain} for name, domain in written_users]
+        for params in invalidations if len(invalidations) <= MAX_PER_USER_INVALIDATIONS else [{}]:
             _notify_server(config, "auth_drop", params)
 
 
@@ -540,13 +544,13 @@ def db_diff(file: Path | None, config: Path) -> None:
     remote_listing = setup.parse_record_listing(
         (read_text(file) if file else sys.stdin.read()).split("\n")
     )
-    found = setup.diff_record_listings(
+    differences = setup.diff_record_listings(
         setup.parse_record_listing(_list_provisioned_rows(_load_config_file(config))),
         remote_listing,
     )
-    for sentence in found or ["no differences"]:
-        print(f"{sentence}.")
-    if found:
+    for line in differences or ["no differences"]:
+        print(f"{line}.")
+    if differences:
         raise SystemExit(1)
 
 
@@ -577,10 +581,10 @@ def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -
     """Run `operation` on each database, print its messages and return how many there were."""
     message_count = 0
     for number, url in enumerate(_load_config_file(config).storage.urls):
-        sentences = operation(url)
-        for sentence in sentences or ["nothing to do"]:
-            print(f"database {number}: {sentence}.")
-        message_count += len(sentences)
+        messages = operation(url)
+        for message in messages or ["nothing to do"]:
+            print(f"database {number}: {message}.")
+        message_count += len(messages)
     return message_count
 
 

@@ -80,13 +80,13 @@ def health(config: Path, watch: bool = False) -> int:
     except ConfigError as error:
         print(*error.errors, sep="\n", file=sys.stderr)
         return HealthStatus.UNKNOWN
-    for found in watch_health(directory) if watch else ():
+    for report in watch_health(directory) if watch else ():
         # flush immediately: a script may be waiting
-        sys.stdout.write(f"{found.status} {found.reason}\n")
+        sys.stdout.write(f"{report.status} {report.reason}\n")
         sys.stdout.flush()
-    found = check_health(directory)
-    print(found.reason)
-    return found.status
+    report = check_health(directory)
+    print(report.reason)
+    return report.status
 
 
 def pid(config: Path) -> int:
@@ -113,14 +113,14 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
     except ConfigError as error:
         error.exit_status = ExitStatus.BAD_CONFIGURATION
         raise
-    answer = send_command(directory, method, parse_params(params))
-    if "error" in answer:
-        _print_error(answer["error"])
+    response = send_command(directory, method, parse_params(params))
+    if "error" in response:
+        _print_error(response["error"])
         return ExitStatus.FAILED
     if os.isatty(1):
         from workers.cli.readable_values import make_readable
 
-        result = make_readable(answer["result"])
+        result = make_readable(response["result"])
         columns = os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH
         if method in UL_DUMP_COMMANDS:
             result = fit_rows_to_width(flatten_ul_dump(result), columns)
@@ -128,7 +128,7 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
             result["Phones"] = fit_rows_to_width(result["Phones"], columns - len(INDENT))
         print(*format_result_lines(result), sep="\n")
     else:
-        print(_format_indented_json(answer["result"]))
+        print(_format_indented_json(response["result"]))
     return 0
 
 
@@ -179,8 +179,8 @@ def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:
 
 def _print_error(error: dict[str, Any]) -> None:
     if os.isatty(2):
-        advice = error.get("data", "")
-        print(f"sipherd: {str(error['message']).removesuffix('.')}. {advice}", file=sys.stderr)
+        hint = error.get("data", "")
+        print(f"sipherd: {str(error['message']).removesuffix('.')}. {hint}", file=sys.stderr)
     else:
         text = json.dumps({"error": error}, ensure_ascii=not _is_stdout_utf8())
         print(terminal_safe_json(text.encode()).decode(), file=sys.stderr)
@@ -212,8 +212,8 @@ def parse_params(arguments: list[str]) -> list[Any] | dict[str, Any]:
         assert match is not None
         key, value = match[1], _parse_param_value(match[2])
         if key in params:
-            held = params[key]
-            params[key] = [*held, value] if isinstance(held, list) else [held, value]
+            previous = params[key]
+            params[key] = [*previous, value] if isinstance(previous, list) else [previous, value]
         else:
             params[key] = value
     return params
@@ -308,13 +308,13 @@ def _format_field_lines(fields: dict[str, Any], indent: str) -> Iterator[str]:
     """Yield the lines for a dict: single-line values as two columns, then each nested value below
     its name.
     """
-    plain = [(name, value) for name, value in fields.items() if _is_single_line(value)]
-    width = max((len(_format_table_cell(name)) for name, _ in plain), default=0)
-    for name, value in plain:
+    single_line_fields = [(name, value) for name, value in fields.items() if _is_single_line(value)]
+    width = max((len(_format_table_cell(name)) for name, _ in single_line_fields), default=0)
+    for name, value in single_line_fields:
         label = _format_table_cell(name).ljust(width)
         yield f"{indent}{label}{COLUMN_GAP}{_format_table_cell(value)}"
     for name, value in fields.items():
-        if len(fields) == 1 and not plain:
+        if len(fields) == 1 and not single_line_fields:
             yield from format_result_lines(value, indent)
         elif not _is_single_line(value):
             yield f"{indent}{_format_table_cell(name)}:"

@@ -21,26 +21,30 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
     The SIP workers come last in the list, so that their number can grow.
     """
     grace_s = config.workers.grace_seconds
-    optional = []
+    optional_specs = []
     if config.needs_lookup_process:
-        optional.append(ChildSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s))
+        optional_specs.append(
+            ChildSpec("lookups", "workers.lookups.process", shutdown_grace_s=grace_s)
+        )
     if config.needs_storage_process:
-        patience_s = grace_s + STORAGE_SHUTDOWN_GRACE_S
-        optional.append(
+        storage_grace_s = grace_s + STORAGE_SHUTDOWN_GRACE_S
+        optional_specs.append(
             ChildSpec(
-                "storage", storage.run, shutdown_grace_s=patience_s, starts_before_workers=True
+                "storage", storage.run, shutdown_grace_s=storage_grace_s, starts_before_workers=True
             )
         )
     if config.dialog.enabled:
-        optional.append(ChildSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s))
+        optional_specs.append(
+            ChildSpec("notifier", "workers.notifier.process", shutdown_grace_s=grace_s)
+        )
     if config.cluster.is_clustering_enabled:
-        optional.append(
+        optional_specs.append(
             ChildSpec(
                 "clusterer", clusterer.run, shutdown_grace_s=grace_s + CLUSTERER_SHUTDOWN_GRACE_S
             )
         )
     if stream_endpoints(config):
-        optional.append(
+        optional_specs.append(
             ChildSpec(
                 STREAMS_ROLE,
                 "workers.streams.process",
@@ -49,7 +53,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
             )
         )
     return [
-        *optional,
+        *optional_specs,
         ChildSpec("timekeeper", "workers.timekeeper.process", shutdown_grace_s=grace_s),
         ChildSpec("tracer", "workers.tracer.process", shutdown_grace_s=grace_s),
         ChildSpec(

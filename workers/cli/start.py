@@ -58,10 +58,11 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     """Run the supervisor with the given child process specs and return the exit status."""
     set_process_title("supervisor", config.path)
     signals.block_signals()
-    manager = SystemdNotifier.from_environment(os.environ)
+    systemd_notifier = SystemdNotifier.from_environment(os.environ)
     if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return _supervise(
-            _open_resources(config, manager), create_initial_slots(specs, config.listen.udp)
+            _open_resources(config, systemd_notifier),
+            create_initial_slots(specs, config.listen.udp),
         )
     for spec in specs:
         # import now, while a failure can still roll back to the previous version
@@ -70,11 +71,13 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     if DRY_RUN_ENV_VAR in os.environ:
         return _dry_run_upgrade(config, specs, state)
     try:
-        resources = adopt_inherited_resources(config, state, manager, config.node.runtime_dir)
+        resources = adopt_inherited_resources(
+            config, state, systemd_notifier, config.node.runtime_dir
+        )
         family = adopt_inherited_children(state, specs)
     except Exception as error:  # noqa: BLE001 - after any error, the previous version must resume
         reason = str(error) if isinstance(error, SipherdError) else repr(error)
-        roll_back_upgrade(reason, manager.environment)
+        roll_back_upgrade(reason, systemd_notifier.environment)
     upgrade_state.accept_upgrade_state(state, os.environ)
     resources.tables.process_table.set_version(0, VERSION, PROGRAM_DIRECTORY)
     resources.log.notice("took over", version=VERSION, children=len(family.slots))
@@ -83,10 +86,12 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     return _supervise(resources, family)
 
 
-def _open_resources(config: Config, manager: SystemdNotifier) -> SupervisorResources:
+def _open_resources(config: Config, systemd_notifier: SystemdNotifier) -> SupervisorResources:
     try:
         log_output = LogOutput.open(config)
-        return SupervisorResources.open(config, log_output, manager, take_systemd_fds(os.environ))
+        return SupervisorResources.open(
+            config, log_output, systemd_notifier, take_systemd_fds(os.environ)
+        )
     except OSError as error:
         raise _describe_os_error(error) from None
 
@@ -136,8 +141,8 @@ def _config_before_rollback() -> Config | None:
     """Return the configuration in use before a rolled-back upgrade, or None if there is none."""
     if UPGRADE_STATE_FD_ENV_VAR not in os.environ:
         return None
-    own = upgrade_state.read_upgrade_state(os.environ).restored_program
-    return None if own is None else decode_saved_config_revision(own).config
+    program = upgrade_state.read_upgrade_state(os.environ).restored_program
+    return None if program is None else decode_saved_config_revision(program).config
 
 
 def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoReturn:
@@ -146,8 +151,10 @@ def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoRet
     if state.rollback_target is None:
         raise SipherdError(f"no previous version to roll back to: {reason}")
     os.close(int(os.environ[UPGRADE_STATE_FD_ENV_VAR]))
-    back = upgrade_state.build_rollback_state(state, state, f"version {VERSION}: {reason}")
-    upgrade_state.exec_with_state(state.rollback_target.command, back, environment)
+    rollback_state = upgrade_state.build_rollback_state(
+        state, state, f"version {VERSION}: {reason}"
+    )
+    upgrade_state.exec_with_state(state.rollback_target.command, rollback_state, environment)
 
 
 def require_compiled_modules(config: Config) -> None:

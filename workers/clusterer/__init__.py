@@ -8,6 +8,6 @@ from __future__ import annotations
 from workers.runtime.child import ChildProcessContext, import_entry_point
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run the clusterer process until it is asked to stop."""
-    return import_entry_point("workers.clusterer.process", "serve")(child)
+    return import_entry_point("workers.clusterer.process", "serve")(process_context)

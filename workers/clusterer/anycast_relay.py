@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 class AnycastRelay:
     """Relays SIP messages between this node's workers and peers with the same anycast address."""
 
-    def __init__(self, child: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
-        self._child = child
+    def __init__(self, process_context: ChildProcessContext, clusters: dict[int, Cluster]) -> None:
+        self._process_context = process_context
         self._clusters = clusters
-        self._counters = child.tables.process_table.counters(child.process_row)
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
 
     def register_frame_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
@@ -48,7 +48,7 @@ class AnycastRelay:
         )
         # any worker may receive its CANCEL or a retransmission
         if frame.body.startswith(b"INVITE "):
-            worker_indexes = self._child.tables.worker_table.active_slots()
+            worker_indexes = self._process_context.tables.worker_table.active_slots()
         else:
             worker_indexes = [self._find_owning_worker(frame.body)]
         for worker_index in worker_indexes:
@@ -72,18 +72,18 @@ class AnycastRelay:
 
     def _deliver_to_local_worker(self, datagram: AnycastDatagram) -> None:
         # otherwise the nodes have different listeners
-        if datagram.listener < len(self._child.listeners):
+        if datagram.listener < len(self._process_context.listeners):
             self._push_to_worker(self._find_owning_worker(datagram.data), *datagram)
 
     def _find_owning_worker(self, data: bytes) -> int:
-        return worker_index_for_call(self._child, datagram_call_id_hash(data))
+        return worker_index_for_call(self._process_context, datagram_call_id_hash(data))
 
     def _push_to_worker(
         self, worker_index: int, listener: int, sockaddr: bytes, data: bytes
     ) -> None:
         """Put a SIP message into a worker's inbox, or drop the message if the inbox is full."""
-        inbox = get_worker_inbox(self._child, worker_index)
+        inbox = get_worker_inbox(self._process_context, worker_index)
         if inbox.push(listener, sockaddr, 0, data):
-            wake_inbox_owner(inbox, self._child.inbox_eventfds[worker_index])
+            wake_inbox_owner(inbox, self._process_context.inbox_eventfds[worker_index])
         else:
             self._counters.add(INBOX_FULL)

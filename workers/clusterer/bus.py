@@ -72,13 +72,15 @@ class ZapAuthenticator:
 
     def set_peers(self, peers: Mapping[int, Endpoint], keys: Mapping[int, str]) -> None:
         """Replace the allowed peers. Messages on connections of removed peers are then rejected."""
-        found: dict[bytes, set[int]] = {}
+        node_ids_by_user: dict[bytes, set[int]] = {}
         for node, url in peers.items():
             if not self.uses_curve:
-                found.setdefault(url.host.encode(), set()).add(node)
+                node_ids_by_user.setdefault(url.host.encode(), set()).add(node)
             elif node in keys:
-                found.setdefault(keys[node].encode(), set()).add(node)
-        self._node_ids_by_user = {name: frozenset(nodes) for name, nodes in found.items()}
+                node_ids_by_user.setdefault(keys[node].encode(), set()).add(node)
+        self._node_ids_by_user = {
+            name: frozenset(nodes) for name, nodes in node_ids_by_user.items()
+        }
 
     def node_ids_for_user(self, user: bytes) -> frozenset[int]:
         """Return the node IDs that an authenticated connection may use as the sender of its frames.
@@ -98,14 +100,14 @@ class ZapAuthenticator:
         fields = request[len(envelope) :]
         if len(fields) < 6 or fields[0] != _ZAP_VERSION:
             return [], ""
-        number, _domain, address, _identity, mechanism = fields[1:6]
+        request_id, _domain, address, _identity, mechanism = fields[1:6]
         address = address.removeprefix(b"::ffff:")
         user = self._user_id_of_client(mechanism, address, fields[6:])
         status = [b"200", b"OK"] if self.node_ids_for_user(user) else ZAP_REJECTION
         reply = [
             *envelope,
             _ZAP_VERSION,
-            number,
+            request_id,
             *status,
             user if self.node_ids_for_user(user) else b"",
             b"",
@@ -255,13 +257,13 @@ class ClusterBus:
         ZeroMQ abandons a connection permanently after an authentication or protocol failure, such
         as a peer without keys, but an operator may fix the peer later.
         """
-        for node_and_channel, since in list(self._send_failing_since.items()):
+        for node_and_channel, failing_since in list(self._send_failing_since.items()):
             node, channel = node_and_channel
             if node not in self._peers:
                 del self._send_failing_since[node_and_channel]
-            elif since == SEND_FAILURE_TIME_UNSET:
+            elif failing_since == SEND_FAILURE_TIME_UNSET:
                 self._send_failing_since[node_and_channel] = now
-            elif now - since >= REOPEN_FAILED_CONNECTION_AFTER_MS:
+            elif now - failing_since >= REOPEN_FAILED_CONNECTION_AFTER_MS:
                 del self._send_failing_since[node_and_channel]
                 self._close_dealer(node_and_channel, 0)
                 self._dealer_sockets[node_and_channel] = self._open_dealer(
@@ -307,7 +309,7 @@ class ClusterBus:
         """Read and return the frames waiting on the readable cluster sockets, at most `limit` per
         socket. Heartbeats come first.
         """
-        found: list[bytes] = []
+        frames: list[bytes] = []
         for channel in CHANNELS_IN_READ_ORDER:
             socket = self._router_sockets[channel]
             if socket not in ready_sockets:
@@ -319,8 +321,8 @@ class ClusterBus:
                     parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
                     break
-                self._accept_frame(parts, found)
-        return found
+                self._accept_frame(parts, frames)
+        return frames
 
     def _accept_frame(self, parts: list[zmq.Frame], accepted_frames: list[bytes]) -> None:
         frame = parts[-1].bytes
@@ -329,10 +331,10 @@ class ClusterBus:
         if len(parts) != 2 or len(frame) < FRAME_HEADER_BYTES:
             self.counters["bad_frames"] += 1
             return
-        speaks_for = self._authenticator.node_ids_for_user(_zap_user_id(parts[-1]))
+        allowed_node_ids = self._authenticator.node_ids_for_user(_zap_user_id(parts[-1]))
         sender, hops = frame[8] | frame[9] << 8, frame[12]
         # A relayed frame keeps its original sender, which the relaying node has verified.
-        if not speaks_for or (not hops and sender not in speaks_for):
+        if not allowed_node_ids or (not hops and sender not in allowed_node_ids):
             self.counters["impostors"] += 1
             return
         accepted_frames.append(frame)
@@ -345,11 +347,11 @@ class ClusterBus:
         Pending ZeroMQ authentication (ZAP) requests get their replies, and rejections are counted.
         """
         while self._zap_socket in ready_sockets and (request := _receive_nowait(self._zap_socket)):
-            reply, refused = self._authenticator.handle_zap_request(request)
+            reply, rejected_address = self._authenticator.handle_zap_request(request)
             if reply:
                 self._zap_socket.send_multipart(reply, zmq.NOBLOCK)
-            if refused and len(self._rejected_addresses) < MAX_LOGGED_REJECTED_ADDRESSES:
-                self._rejected_addresses.append(refused)
+            if rejected_address and len(self._rejected_addresses) < MAX_LOGGED_REJECTED_ADDRESSES:
+                self._rejected_addresses.append(rejected_address)
         for monitor in self._socket_monitors:
             while monitor in ready_sockets and _receive_nowait(monitor):
                 self.counters["refused_connections"] += 1
@@ -360,13 +362,13 @@ class ClusterBus:
 
     def drain_peers_rejecting_our_auth(self) -> set[int]:
         """Return and clear the IDs of the peers that have rejected this node's authentication."""
-        closed, self._peers_rejecting_our_auth = self._peers_rejecting_our_auth, set()
-        return closed
+        node_ids, self._peers_rejecting_our_auth = self._peers_rejecting_our_auth, set()
+        return node_ids
 
     def drain_rejected_addresses(self) -> list[str]:
         """Return and clear the addresses of rejected clients, for the log."""
-        refused, self._rejected_addresses = self._rejected_addresses, []
-        return refused
+        addresses, self._rejected_addresses = self._rejected_addresses, []
+        return addresses
 
 
 def _receive_nowait(socket: ZmqSocket) -> list[bytes]:
@@ -385,7 +387,7 @@ def _zap_user_id(message_part: zmq.Frame) -> bytes:
 
 def _set_common_options(socket: ZmqSocket, receive_queue_size: int, send_queue_size: int) -> None:
     """Set the socket options common to all cluster sockets."""
-    idle, between, count = TCP_KEEPALIVE_OPTIONS
+    idle, interval, count = TCP_KEEPALIVE_OPTIONS
     for option, value in (
         (zmq.IPV6, 1),
         (zmq.LINGER, 0),
@@ -396,7 +398,7 @@ def _set_common_options(socket: ZmqSocket, receive_queue_size: int, send_queue_s
         (zmq.TCP_MAXRT, TCP_ACK_TIMEOUT_MS),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, idle),
-        (zmq.TCP_KEEPALIVE_INTVL, between),
+        (zmq.TCP_KEEPALIVE_INTVL, interval),
         (zmq.TCP_KEEPALIVE_CNT, count),
     ):
         socket.setsockopt(option, value)

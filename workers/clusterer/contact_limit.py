@@ -18,16 +18,18 @@ class MaxContactsEnforcer:
     Excess bindings are removed as a local change, which replicates like any other.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
-        rules = RegistrarRules((), node=child.config.node.id, replicated=True)
-        self._location_editor = LocationEditor(child.tables.location, rules, HybridClock())
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        rules = RegistrarRules((), node=process_context.config.node.id, replicated=True)
+        self._location_editor = LocationEditor(
+            process_context.tables.location, rules, HybridClock()
+        )
 
     def enforce(self, aor: bytes, local_record: bytes, peer_record: bytes) -> None:
         """Remove an AoR's bindings in excess of `max_contacts` after its local record was merged
         with a peer's.
         """
-        limit = self._child.config.registrar.max_contacts
+        limit = self._process_context.config.registrar.max_contacts
         # a delta record (-1) only refreshes the bindings that are already here
         if (
             binding_count(peer_record) < 0
@@ -39,7 +41,9 @@ class MaxContactsEnforcer:
                 aor, limit, (local_record, peer_record), wall_ms()
             )
         except ShmError:  # the peer applies the same limit
-            self._child.tables.process_table.counters(self._child.process_row).add(LOCK_TIMEOUTS)
+            self._process_context.tables.process_table.counters(
+                self._process_context.process_row
+            ).add(LOCK_TIMEOUTS)
             return
         if removed:
-            self._child.log.info("surplus contacts removed", aor=aor, contacts=removed)
+            self._process_context.log.info("surplus contacts removed", aor=aor, contacts=removed)

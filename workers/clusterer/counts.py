@@ -41,12 +41,14 @@ class ClusterCountExchange:
     written to the shared tables, where workers use them to enforce cluster-wide limits.
     """
 
-    def __init__(self, child: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
-        tables, config = child.tables, child.config
+    def __init__(
+        self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]
+    ) -> None:
+        tables, config = process_context.tables, process_context.config
         contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
         self._clusters = clusters
         self._rate_limit_table = tables.pipes
-        self._counters = tables.process_table.counters(child.process_row)
+        self._counters = tables.process_table.counters(process_context.process_row)
         self._rate_limit_cluster_ids = [
             number for number, item in contents.items() if RATE_LIMITS_DATA_NAME in item
         ]
@@ -64,8 +66,8 @@ class ClusterCountExchange:
                     tables.cluster, tables.dialogs, bool(config.dialog.sharing_tag)
                 )
             self._local_profile_counts = LocalProfileCounts(tables.profiles, active_call_counter)
-        declared = config.dialog.profiles + config.dialog.profiles_no_value
-        self._profile_names = {*BUILTIN_PROFILES, *(name.encode() for name in declared)}
+        profile_names = config.dialog.profiles + config.dialog.profiles_no_value
+        self._profile_names = {*BUILTIN_PROFILES, *(name.encode() for name in profile_names)}
 
     def publish_local_counts(self, now: int) -> None:
         """Pass this node's rate-limit and dialog profile counts to the clusters, which send them to
@@ -112,8 +114,8 @@ class ClusterCountExchange:
 
     def _publish_pipe_counts(self, now: int) -> None:
         counts = dict(pipe_view.local_pipe_counts(self._rate_limit_table, now))
-        for number in self._rate_limit_cluster_ids:
-            cluster = self._clusters.get(number)
+        for cluster_id in self._rate_limit_cluster_ids:
+            cluster = self._clusters.get(cluster_id)
             if cluster is None:
                 continue
             for name, count in counts.items():
@@ -139,16 +141,16 @@ class ClusterCountExchange:
 
     def _publish_profile_counts(self, profile_counts: LocalProfileCounts) -> None:
         changed = profile_counts.poll_changed_counts()
-        for number in self._profile_cluster_ids:
-            cluster = self._clusters.get(number)
+        for cluster_id in self._profile_cluster_ids:
+            cluster = self._clusters.get(cluster_id)
             if cluster is None:
                 continue
             listener = (
                 cluster,
                 COUNT_KIND_DIALOG_PROFILE in cluster.cluster_wide_counts.disabled_count_kinds,
             )
-            is_published = self._publish_state_by_cluster.get(number) == listener
-            self._publish_state_by_cluster[number] = listener
+            is_published = self._publish_state_by_cluster.get(cluster_id) == listener
+            self._publish_state_by_cluster[cluster_id] = listener
             for key, count in (
                 changed if is_published else profile_counts.published_counts
             ).items():
@@ -160,11 +162,11 @@ class ClusterCountExchange:
         Their calls are already in the local dialog profile counts, so their reported counts must
         not be added again.
         """
-        found: set[int] = set()
-        for number in self._dialog_cluster_ids:
-            if number in self._clusters:
-                found.update(self._clusters[number].link_by_peer)
-        return found
+        peer_ids: set[int] = set()
+        for cluster_id in self._dialog_cluster_ids:
+            if cluster_id in self._clusters:
+                peer_ids.update(self._clusters[cluster_id].link_by_peer)
+        return peer_ids
 
     def _store_profile_count(
         self,
@@ -181,14 +183,14 @@ class ClusterCountExchange:
         if key.partition(b"\0")[0] not in self._profile_names:
             return
         try:
-            taken = profile_counts.can_store_peer_count(
+            can_store = profile_counts.can_store_peer_count(
                 key
             ) and profile_counts.table.store_peer_count(
                 key, node, FIXED_PEER_EPOCH, count, expires_at, now_s
             )
         except ShmError:  # the peer sends the count again
-            taken = False
-        if not taken and count:
+            can_store = False
+        if not can_store and count:
             self._counters.add(CLUSTER_COUNTS_REFUSED, 1)
 
 
@@ -231,19 +233,21 @@ class LocalProfileCounts:
         }
         self._new_peer_entry_count = 0
         _apply_count_changes(self._dialog_count_by_profile_key, updates)
-        for_all = (
+        is_active_for_all = (
             True
             if self._active_call_counter is None
             else self._active_call_counter.is_active_node_for_all_calls()
         )
-        if for_all and self._last_publish_covered_all_calls:
+        if is_active_for_all and self._last_publish_covered_all_calls:
             _apply_count_changes(self.published_counts, updates)
             return updates
-        self._last_publish_covered_all_calls = bool(for_all)
-        if for_all is None and self._active_call_counter is not None:
-            counted = self._active_call_counter.count_next_batch(self.table)
-            return {} if counted is None else self._replace_counts(counted)
-        return self._replace_counts(dict(self._dialog_count_by_profile_key) if for_all else {})
+        self._last_publish_covered_all_calls = bool(is_active_for_all)
+        if is_active_for_all is None and self._active_call_counter is not None:
+            active_counts = self._active_call_counter.count_next_batch(self.table)
+            return {} if active_counts is None else self._replace_counts(active_counts)
+        return self._replace_counts(
+            dict(self._dialog_count_by_profile_key) if is_active_for_all else {}
+        )
 
     def _replace_counts(self, counts: dict[bytes, int]) -> dict[bytes, int]:
         updates = {
@@ -261,8 +265,10 @@ class ActiveCallCounter:
     to peers, so that it is counted once.
     """
 
-    def __init__(self, page: SharedClusterState, dialogs: DialogTable, all_have_tags: bool) -> None:
-        self._cluster_state = page
+    def __init__(
+        self, cluster_state: SharedClusterState, dialogs: DialogTable, all_have_tags: bool
+    ) -> None:
+        self._cluster_state = cluster_state
         self._dialogs = dialogs
         self._all_calls_have_sharing_tags = all_have_tags
         self._scan_cursor = 0
@@ -276,10 +282,10 @@ class ActiveCallCounter:
         """
         if not self._all_calls_have_sharing_tags:
             return None
-        acts = {
+        active_flags = {
             self._cluster_state.is_active_for_tag(tag.encode()) for tag in self._cluster_state.tags
         }
-        return acts.pop() if len(acts) == 1 else None
+        return active_flags.pop() if len(active_flags) == 1 else None
 
     def count_next_batch(self, table: ProfileTable) -> dict[bytes, int] | None:
         """Continue counting, per dialog profile value, the calls for which this node is active.
@@ -299,8 +305,8 @@ class ActiveCallCounter:
                 self._counts_of_scan_in_progress[key] += 1
         if self._scan_cursor:
             return None
-        counted, self._counts_of_scan_in_progress = self._counts_of_scan_in_progress, Counter()
-        return dict(counted)
+        counts, self._counts_of_scan_in_progress = self._counts_of_scan_in_progress, Counter()
+        return dict(counts)
 
     def _is_active_node_for_call(self, did: bytes, dialog_hash: int) -> bool:
         for _, payload, _ in self._dialogs.bucket_records(dialog_hash):

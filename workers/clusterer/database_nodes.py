@@ -46,9 +46,9 @@ class NodeListLoader:
             return
         if not self._has_replayed_saved_commands:
             self._has_replayed_saved_commands = True
-            remembered = self._topology.saved_state.node_rows
-            if remembered is not None:
-                self._topology.set_nodes(parse_node_rows(remembered)[0])
+            saved_rows = self._topology.saved_state.node_rows
+            if saved_rows is not None:
+                self._topology.set_nodes(parse_node_rows(saved_rows)[0])
                 self._command_executor.replay_saved_commands()
         if now >= self._next_poll_at:
             self._next_poll_at = now + POLL_INTERVAL_MS
@@ -65,8 +65,8 @@ class NodeListLoader:
         completes when the rows arrive.
         """
         if not self._uses_database:
-            words = "The nodes are defined in the configuration file: use `sipherd reload`"
-            self._command_executor.publish_command_result(command_id, words)
+            reason = "The nodes are defined in the configuration file: use `sipherd reload`"
+            self._command_executor.publish_command_result(command_id, reason)
             return
         self._waiting_reload_command_ids.append(command_id)
         self._needs_database_query = True
@@ -109,9 +109,9 @@ class NodeListLoader:
         ):
             return  # unchanged, or empty because the table may be in the middle of a reload
         self._applied_node_rows = rows
-        nodes, wrong = parse_node_rows(rows)
-        for sentence in wrong:
-            topology.child.log.error("invalid node row", reason=sentence)
+        nodes, errors = parse_node_rows(rows)
+        for error in errors:
+            topology.child.log.error("invalid node row", reason=error)
         if topology.saved_state.node_rows != rows:
             topology.saved_state.node_rows = rows
             topology.saved_state.write()
@@ -119,11 +119,11 @@ class NodeListLoader:
             self._command_executor.clear_node_removals()
         topology.set_nodes(nodes)
         self._command_executor.replay_saved_commands()
-        me = topology.child.config.node.id
+        node_id = topology.child.config.node.id
         for cluster in topology.clusters:
-            if topology.find_node(cluster, me) is None:
+            if topology.find_node(cluster, node_id) is None:
                 topology.child.log.error(
-                    "this node is not in the clusterer table", cluster=cluster, node=me
+                    "this node is not in the clusterer table", cluster=cluster, node=node_id
                 )
         self._complete_waiting_commands("")
 

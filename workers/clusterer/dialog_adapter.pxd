@@ -24,13 +24,14 @@ cdef class DialogAdapter(ReplicationAdapter):
     cdef object _counters
 
     cpdef bytes body_to_replicate(self, bytes key, bytes payload)
-    @cython.locals(due="unsigned int", units="unsigned int", before=list, after=list, is_done=bint)
+    @cython.locals(next_check_at="unsigned int", gauge_increment="unsigned int",
+                   old_memberships=list, new_memberships=list, is_done=bint)
     cpdef bint commit(self, bytes key, unsigned long long commit_stamp, bytes payload,
                       bytes body) except -1
     cdef bint _is_stale_call(self, bytes key, bytes body) except -1
     @cython.locals(tombstone=bytearray)
     cdef _end_stale_call(self, bytes key, bytes body)
-    @cython.locals(found=list, profile=bytes, p="const unsigned char *", name_end=Py_ssize_t)
+    @cython.locals(memberships=list, profile=bytes, p="const unsigned char *", name_end=Py_ssize_t)
     cdef list _memberships(self, bytes payload)
     @cython.locals(new_membership=tuple)
     cdef _join_profiles(self, list new_memberships, list old_memberships, unsigned int hash32,

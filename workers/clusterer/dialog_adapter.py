@@ -83,24 +83,28 @@ class DialogAdapter(ReplicationAdapter):
         crash in between thus leaves an extra member, which the sweep removes, and never a missing
         one.
         """
-        due, units = (
+        next_check_at, gauge_increment = (
             get_u32(body, NEXT_CHECK_TIME_OFFSET),
             dialog_gauge_increment(body[STATE_OFFSET]),
         )
         if payload is None and get_u32(body, FLAGS_OFFSET) & FLAG_UNMATCHED_MESSAGE_RECORD:
-            due = 0  # the timekeeper applies it
+            next_check_at = 0  # the timekeeper applies it
         elif payload is None and self._is_stale_call(key, body):
             self._end_stale_call(key, body)
             return False  # the tombstone counts as a local change, and is sent to the peer
         if payload is None or not is_record_well_formed(payload):
             payload = EMPTY_RECORD
         if _profile_membership_key(payload) == _profile_membership_key(body):
-            return self.table.commit(key, commit_stamp, body, due, units)
-        before, after = self._memberships(payload), self._memberships(body)
+            return self.table.commit(key, commit_stamp, body, next_check_at, gauge_increment)
+        old_memberships, new_memberships = self._memberships(payload), self._memberships(body)
         now = wall_ms() // 1_000
-        self._join_profiles(after, before, self.table.hash_key(key), now)
-        is_done = self.table.commit(key, commit_stamp, body, due, units)
-        self._leave_profiles(before if is_done else after, after if is_done else before, now)
+        self._join_profiles(new_memberships, old_memberships, self.table.hash_key(key), now)
+        is_done = self.table.commit(key, commit_stamp, body, next_check_at, gauge_increment)
+        self._leave_profiles(
+            old_memberships if is_done else new_memberships,
+            new_memberships if is_done else old_memberships,
+            now,
+        )
         return is_done
 
     def _is_stale_call(self, key: bytes, body: bytes) -> bool:
@@ -122,7 +126,7 @@ class DialogAdapter(ReplicationAdapter):
 
         Profiles that are not configured on this node are omitted.
         """
-        found: list[tuple[bytes, bytes]] = []
+        memberships: list[tuple[bytes, bytes]] = []
         if payload and payload[STATE_OFFSET] != STATE_DELETED:
             for profile in list_profile_keys(payload):
                 p = profile
@@ -130,8 +134,8 @@ class DialogAdapter(ReplicationAdapter):
                 if self._profiles.has_value_by_profile.get(p[:name_end]) == (
                     name_end + 1 < len(profile)
                 ):
-                    found.append((profile, read_dialog_id(payload)))
-        return found
+                    memberships.append((profile, read_dialog_id(payload)))
+        return memberships
 
     def _join_profiles(
         self,

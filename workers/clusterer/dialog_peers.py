@@ -27,7 +27,7 @@ class DialogPeerPublisher:
     """Watches the peers that replicate dialogs, and publishes their state in shared memory."""
 
     def __init__(self, topology: ClusterTopology) -> None:
-        self._child = topology.child
+        self._process_context = topology.child
         self._peer_watches: list[PeerDialogSyncTracker] = []
         self._next_publish_at = self._next_heartbeat_check_at = 0
         topology.cluster_created_callbacks.append(self._watch_cluster)
@@ -36,7 +36,7 @@ class DialogPeerPublisher:
         store = cluster.replication.store
         adapter = store.adapters.get(DIALOGS) if isinstance(store, ReplicatedTableStore) else None
         if isinstance(adapter, DialogAdapter):
-            wait_ms = self._child.config.cluster.peer_wait_seconds * 1_000
+            wait_ms = self._process_context.config.cluster.peer_wait_seconds * 1_000
             self._peer_watches.append(PeerDialogSyncTracker(cluster, wait_ms))
             adapter.get_stale_call_cutoff_ms = self._stale_call_cutoff_ms
             self._next_publish_at = self._next_heartbeat_check_at = 0
@@ -46,33 +46,37 @@ class DialogPeerPublisher:
 
         Also align the clock for call durations (`SteadyClock`) with the peers.
         """
-        tables = self._child.tables
+        tables = self._process_context.tables
         if now < self._next_heartbeat_check_at or not self._peer_watches:
             return
         self._next_heartbeat_check_at = now + HEARTBEAT_CHECK_INTERVAL_MS
         assert tables.cluster is not None
-        before = tables.cluster.peer_sync_state()
+        previous_state = tables.cluster.peer_sync_state()
         is_late = any(watch.is_heartbeat_late(now) for watch in self._peer_watches)
-        if now < self._next_publish_at and not (is_late and before == PEERS_IN_SYNC):
+        if now < self._next_publish_at and not (is_late and previous_state == PEERS_IN_SYNC):
             return
         assert tables.dialogs is not None
         self._next_publish_at = now + PEER_STATE_PUBLISH_INTERVAL_MS
         messages = sum(map(tables.process_table.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
         state = max(watch.update(now, messages) for watch in self._peer_watches)
-        if (state == PEERS_IN_SYNC) != (before in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
-            is_over = state == PEERS_IN_SYNC
-            self._child.log.info("wait for peers over" if is_over else "waiting for peers")
+        if (state == PEERS_IN_SYNC) != (previous_state in (PEERS_IN_SYNC, PEERS_HEARTBEAT_LATE)):
+            is_in_sync = state == PEERS_IN_SYNC
+            self._process_context.log.info(
+                "wait for peers over" if is_in_sync else "waiting for peers"
+            )
         tables.cluster.set_peer_sync_state(
             PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state
         )
         if all(watch.has_all_peer_changes for watch in self._peer_watches):
-            before = min(
+            previous_state = min(
                 self._replicated_until_ms(watch.cluster, wall) for watch in self._peer_watches
             )
-            PeerSyncTimes(tables.dialogs).on_synced(wall, before, self._peers_hash)
+            PeerSyncTimes(tables.dialogs).on_synced(wall, previous_state, self._peers_hash)
         clock = SteadyClock(tables.dialogs)
         clock.advance(
-            self._peer_watches[0].steady_clock_lag_ms(self._child.config.dialog.sharing_tag, now)
+            self._peer_watches[0].steady_clock_lag_ms(
+                self._process_context.config.dialog.sharing_tag, now
+            )
         )
         for watch in self._peer_watches:
             watch.cluster.steady_clock_base_ms = clock.offset_from_monotonic_ms
@@ -87,8 +91,8 @@ class DialogPeerPublisher:
 
         The result is at most the current time minus the permitted clock skew between nodes.
         """
-        settled = version_milliseconds(cluster.replication.fully_replicated_version())
-        return max(0, min(settled, wall - cluster.settings.max_clock_lead_ms))
+        replicated_ms = version_milliseconds(cluster.replication.fully_replicated_version())
+        return max(0, min(replicated_ms, wall - cluster.settings.max_clock_lead_ms))
 
     def _stale_call_cutoff_ms(self) -> int:
         """Return the cutoff time for recognising a peer's outdated dialogs, or 0 for no cutoff.
@@ -100,7 +104,7 @@ class DialogPeerPublisher:
         The result is 0 while all peers are in sync, so that a clock that is set back cannot make
         new calls look old.
         """
-        table = self._child.tables.dialogs
+        table = self._process_context.tables.dialogs
         if table is None or all(watch.has_all_peer_changes for watch in self._peer_watches):
             return 0
         offset = max(

@@ -44,12 +44,12 @@ class GatewayChannelCounters:
     and to set the quotas that workers enforce.
     """
 
-    def __init__(self, child: ChildProcessContext, profile_table: ProfileTable) -> None:
-        self._child = child
+    def __init__(self, process_context: ChildProcessContext, profile_table: ProfileTable) -> None:
+        self._process_context = process_context
         self._profile_table = profile_table
-        self._gateway_table: GatewayTable = child.tables.gateways
+        self._gateway_table: GatewayTable = process_context.tables.gateways
         self._gateway_definitions = GatewayDefinitionSource(
-            child.config.node.runtime_dir, self._gateway_table
+            process_context.config.node.runtime_dir, self._gateway_table
         )
         # call limit of each gateway; 0 = unlimited
         self._call_limit_by_gateway: dict[bytes, int] = {}
@@ -57,17 +57,17 @@ class GatewayChannelCounters:
         self._quota_by_gateway: dict[bytes, int] = {}  # quotas as stored for the workers
         # quotas that could not be stored yet
         self._unstored_quota_by_gateway: dict[bytes, int] = {}
-        self._call_scan = GatewayCallScan(profile_table, child.config.node.id)
+        self._call_scan = GatewayCallScan(profile_table, process_context.config.node.id)
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown."""
-        if self._gateway_definitions.reload_if_changed(self._child.config.gateways):
+        if self._gateway_definitions.reload_if_changed(self._process_context.config.gateways):
             gateway_entries = list(unique_gateway_entries(self._gateway_definitions.gateway_sets))
             self._call_limit_by_gateway = {
-                item.name.encode(): item.calls for item in gateway_entries
+                gateway.name.encode(): gateway.calls for gateway in gateway_entries
             }
-            for item in gateway_entries:
-                self._call_limit_by_gateway |= item.resource_limits
+            for gateway in gateway_entries:
+                self._call_limit_by_gateway |= gateway.resource_limits
         limits = {
             name: self._cluster_call_limit(name)
             for name in self._call_limit_by_gateway.keys() | self._quota_by_gateway.keys()
@@ -79,8 +79,8 @@ class GatewayChannelCounters:
         }
         if not self._call_scan.tick(frozenset(limits), departed_nodes, time.monotonic()):
             return None
-        for name, share in list(self._unstored_quota_by_gateway.items()):
-            self.set_quota(name, share)
+        for name, quota in list(self._unstored_quota_by_gateway.items()):
+            self.set_quota(name, quota)
         return {
             name: GatewayUsage(
                 limit,
@@ -93,19 +93,21 @@ class GatewayChannelCounters:
 
     def set_quota(self, name: bytes, quota: int) -> int:
         """Set this node's quota for a gateway and return the number of channels in use."""
-        others = QUOTA_ENCODING_BASE - min(quota, UNLIMITED_QUOTA)
+        channels_elsewhere = QUOTA_ENCODING_BASE - min(quota, UNLIMITED_QUOTA)
         now = int(time.time())
         try:
             self._profile_table.store_peer_count(
                 gateway_quota_key(name),
                 OTHER_NODES_PLACEHOLDER_NODE_ID,
                 1,
-                others,
+                channels_elsewhere,
                 NEVER_EXPIRES,
                 now,
             )
         except ShmError:
-            self._child.tables.process_table.counters(self._child.process_row).add(LOCK_TIMEOUTS)
+            self._process_context.tables.process_table.counters(
+                self._process_context.process_row
+            ).add(LOCK_TIMEOUTS)
             self._unstored_quota_by_gateway[name] = quota
         else:
             self._unstored_quota_by_gateway.pop(name, None)
@@ -118,29 +120,33 @@ class GatewayChannelCounters:
         If storing a new quota in shared memory has failed, workers can still use all of the old
         quota. The old quota is then returned in place of the actual number.
         """
-        share = self._quota_by_gateway.get(name, 0)
+        quota = self._quota_by_gateway.get(name, 0)
         if name in self._unstored_quota_by_gateway:
-            return share
+            return quota
         size = self._profile_table.member_count(gateway_quota_key(name), int(time.time()))
-        return max(0, size - (QUOTA_ENCODING_BASE - share))
+        return max(0, size - (QUOTA_ENCODING_BASE - quota))
 
     def _cluster_call_limit(self, name: bytes) -> int:
         """Return a gateway's cluster-wide call limit."""
         row = self._gateway_table.find_row(name)
-        resized = self._gateway_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
-        return resized - 1 if resized else self._call_limit_by_gateway.get(name) or UNLIMITED_QUOTA
+        override = self._gateway_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
+        return (
+            override - 1 if override else self._call_limit_by_gateway.get(name) or UNLIMITED_QUOTA
+        )
 
     def _rejections_since_last_read(self, name: bytes) -> int:
         """Return the number of calls rejected because a gateway was full, since the previous
         check.
         """
         row = self._gateway_table.find_row(name)
-        refused = self._gateway_table.read_counter(row, OVER_CALL_LIMIT_COUNTER) if row >= 0 else 0
-        before, self._last_rejection_count_by_gateway[name] = (
-            self._last_rejection_count_by_gateway.get(name, refused),
-            refused,
+        rejections = (
+            self._gateway_table.read_counter(row, OVER_CALL_LIMIT_COUNTER) if row >= 0 else 0
         )
-        return max(0, refused - before)
+        previous, self._last_rejection_count_by_gateway[name] = (
+            self._last_rejection_count_by_gateway.get(name, rejections),
+            rejections,
+        )
+        return max(0, rejections - previous)
 
 
 class GatewayCallScan:

@@ -25,11 +25,11 @@ PEER_SEVERITY_TTL_MS: Final = 3_000  # an impaired node repeats its severity eve
 FAILOVER_RETRY_DELAY_MS: Final = 600_000  # delay after a handover that no peer accepted
 
 
-def local_impairment_severity(child: ChildProcessContext) -> NodeImpairmentSeverity:
+def local_impairment_severity(process_context: ChildProcessContext) -> NodeImpairmentSeverity:
     """Return the severity of this node's worst fault, which is compared with the peers' to decide
     on a failover.
     """
-    tables, config = child.tables, child.config
+    tables, config = process_context.tables, process_context.config
     storage = (
         orjson.loads(tables.storage_status.read() or b"{}") if config.needs_storage_process else {}
     )
@@ -64,8 +64,8 @@ class FailoverDecider:
             is_peer_active: Whether a peer has the virtual IP; None if no sharing tag follows one.
             now: Monotonic time in milliseconds.
         """
-        severity, best = min(
-            ((item, node) for node, item in severity_by_peer.items()),
+        severity, healthiest_node = min(
+            ((peer_severity, node) for node, peer_severity in severity_by_peer.items()),
             default=(local_severity_level, 0),
         )
         if (
@@ -84,7 +84,7 @@ class FailoverDecider:
             )
         if now >= self._peer_takeover_deadline:  # the peer's keepalived may be stopped
             self._failover_due_at = now + FAILOVER_RETRY_DELAY_MS
-        return best if now >= self._failover_due_at else 0
+        return healthiest_node if now >= self._failover_due_at else 0
 
 
 class NodeHealthExchange:
@@ -96,7 +96,7 @@ class NodeHealthExchange:
     """
 
     def __init__(self, topology: ClusterTopology) -> None:
-        self._child, self._clusters = topology.child, topology.clusters
+        self._process_context, self._clusters = topology.child, topology.clusters
         self._failover_decider = FailoverDecider()
         self._takeover_node_id = 0
         self._severity_and_expiry_by_peer: dict[
@@ -116,11 +116,11 @@ class NodeHealthExchange:
 
     def tick(self, now: int) -> int:
         """Return the ID of the peer that should take over, or 0 if this node keeps serving."""
-        settings = self._child.config.cluster
+        settings = self._process_context.config.cluster
         cluster = self._clusters.get(settings.id)
         if cluster is None:
             return 0
-        local_severity_level, peers = local_impairment_severity(self._child), {}
+        local_severity_level, peers = local_impairment_severity(self._process_context), {}
         for node, link in cluster.link_by_peer.items():
             if local_severity_level:
                 cluster.outbox.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
@@ -128,16 +128,16 @@ class NodeHealthExchange:
             if link.next_hop_node_id and heartbeat is not None and heartbeat.has_complete_copy:
                 severity, expires_at = self._severity_and_expiry_by_peer.get(node, (0, 0))
                 peers[node] = severity if now < expires_at else NodeImpairmentSeverity.NONE
-        floating = [name for name, tag in settings.tags.items() if tag.address is not None]
+        virtual_ip_tags = [name for name, tag in settings.tags.items() if tag.address is not None]
         is_peer_active = all(
-            cluster.sharing_tags.get(name).active_node in peers for name in floating
+            cluster.sharing_tags.get(name).active_node in peers for name in virtual_ip_tags
         )
         successor = self._failover_decider.update(
-            local_severity_level, peers, is_peer_active if floating else None, now
+            local_severity_level, peers, is_peer_active if virtual_ip_tags else None, now
         )
         if successor and not self._takeover_node_id:
-            self._child.log.warning("handing over to a healthier node", node=successor)
+            self._process_context.log.warning("handing over to a healthier node", node=successor)
         elif self._takeover_node_id and not successor:
-            self._child.log.notice("no longer handing over")
+            self._process_context.log.notice("no longer handing over")
         self._takeover_node_id = successor
         return successor

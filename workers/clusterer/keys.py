@@ -19,11 +19,11 @@ def generate_key_pair(file: Path) -> str:
     """Generate a CURVE key pair, write the secret key to a new 0600 file and return the public
     key.
     """
-    public, secret = zmq.curve_keypair()
+    public_key, secret_key = zmq.curve_keypair()
     try:
         fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with os.fdopen(fd, "wb") as out:
-            out.write(secret + b"\n")
+        with os.fdopen(fd, "wb") as output:
+            output.write(secret_key + b"\n")
     except OSError as error:
         raise SipherdError(f"{file} cannot be created: {error.strerror}.") from None
-    return public.decode()
+    return public_key.decode()

@@ -122,8 +122,8 @@ class HistoryEventRelay:
         return True
 
     def _queue_for_peers(self, bodies: list[bytes]) -> None:
-        if (lost := len(self._queued_events) + len(bodies) - MAX_QUEUED_EVENTS) > 0:
-            self._counters.add(EVENTS_LOST, lost)
+        if (overflow := len(self._queued_events) + len(bodies) - MAX_QUEUED_EVENTS) > 0:
+            self._counters.add(EVENTS_LOST, overflow)
         self._queued_events.extend(bodies)
         self.tick(len(bodies))
 

@@ -36,19 +36,19 @@ class ClusterNode(NamedTuple):
 
 def configured_nodes(config: Config) -> list[ClusterNode]:
     """Return the cluster nodes defined in the configuration file."""
-    found = []
+    nodes = []
     for member in config.cluster.clusters:
         assert config.cluster.bind is not None
-        found.append(
+        nodes.append(
             ClusterNode(member.id, config.node.id, config.cluster.bind, is_seed_node=member.seed)
         )
-        found += [ClusterNode(member.id, node, url) for node, url in member.peers.items()]
-    return found
+        nodes += [ClusterNode(member.id, node, url) for node, url in member.peers.items()]
+    return nodes
 
 
 def parse_node_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list[str]]:
     """Return the nodes in `clusterer` rows, and an error message for each invalid row."""
-    found: dict[tuple[int, int], ClusterNode] = {}
+    nodes: dict[tuple[int, int], ClusterNode] = {}
     errors = []
     for row in rows:
         try:
@@ -56,19 +56,19 @@ def parse_node_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode]
         except ValueError as error:
             errors.append(f"row {row[0] if row else '?'}: {error}")
         else:
-            found[node.cluster_id, node.node_id] = node
-    return list(found.values()), errors
+            nodes[node.cluster_id, node.node_id] = node
+    return list(nodes.values()), errors
 
 
 def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, PeerLink]]:
     """Return one (cluster, link) pair for each reachable peer, across all clusters."""
-    found = {
+    link_by_peer = {
         peer: (cluster, link)
         for cluster in clusters
         for peer, link in cluster.link_by_peer.items()
         if link.next_hop_node_id
     }
-    return found.values()
+    return link_by_peer.values()
 
 
 def _node_from_row(row: list[str | None]) -> ClusterNode:

@@ -57,30 +57,30 @@ class ClusterCommandExecutor:
         if message[:1] != bytes((InternalMessage.CLUSTER_COMMAND,)):
             self._topology.anycast_relay.send(message)
             return
-        order: dict[str, Any] = orjson.loads(message[1:])
-        number: int = order["number"]
-        if order["name"] == "reload":
-            self.reload_nodes(number)
+        request: dict[str, Any] = orjson.loads(message[1:])
+        request_id: int = request["number"]
+        if request["name"] == "reload":
+            self.reload_nodes(request_id)
             return
         try:
-            self._handler_by_command_name[order["name"]](**order["arguments"])
-        except ClusterCommandError as refusal:
-            self.publish_command_result(number, str(refusal))
+            self._handler_by_command_name[request["name"]](**request["arguments"])
+        except ClusterCommandError as error:
+            self.publish_command_result(request_id, str(error))
         else:
-            self._save_if_persistent(order["name"], order["arguments"])
-            self.publish_command_result(number)
+            self._save_if_persistent(request["name"], request["arguments"])
+            self.publish_command_result(request_id)
 
     def _save_if_persistent(self, name: str, arguments: dict[str, Any]) -> None:
         if name not in COMMANDS_REPLAYED_AFTER_RESTART:
             return
         saved_state = self._topology.saved_state
-        others = [
+        other_commands = [
             persistent_command
             for persistent_command in saved_state.persistent_commands
             if _command_without_status(*persistent_command)
             != _command_without_status(name, arguments)
         ]
-        saved_state.persistent_commands = [*others, (name, arguments)]
+        saved_state.persistent_commands = [*other_commands, (name, arguments)]
         saved_state.write()
 
     def replay_saved_commands(self) -> None:
@@ -98,13 +98,13 @@ class ClusterCommandExecutor:
         so that they are not replayed.
         """
         saved_state = self._topology.saved_state
-        left = [
+        remaining = [
             persistent_command
             for persistent_command in saved_state.persistent_commands
             if persistent_command[0] != REMOVE_NODE_COMMAND
         ]
-        if left != saved_state.persistent_commands:
-            saved_state.persistent_commands = left
+        if remaining != saved_state.persistent_commands:
+            saved_state.persistent_commands = remaining
             saved_state.write()
 
     def publish_command_result(self, command_id: int, failure: str = NO_FAILURE_TEXT) -> None:
@@ -115,10 +115,10 @@ class ClusterCommandExecutor:
         self._request_status_report()
 
     def _get_cluster(self, cluster: int) -> Cluster:
-        found = self._topology.clusters.get(cluster)
-        if found is None:
+        local_cluster = self._topology.clusters.get(cluster)
+        if local_cluster is None:
             raise ClusterCommandError("Cluster not found")
-        return found
+        return local_cluster
 
     def _set_status(self, cluster: int, node: int, status: bool) -> None:
         topology = self._topology
@@ -132,14 +132,14 @@ class ClusterCommandExecutor:
         topology.set_nodes(topology.nodes)
 
     def _set_capability_status(self, cluster: int, capability: str, status: bool) -> None:
-        found = self._get_cluster(cluster)
-        for table in found.settings.all_tables:
+        local_cluster = self._get_cluster(cluster)
+        for table in local_cluster.settings.all_tables:
             if OPENSIPS_CAPABILITY_BY_TABLE[table] == capability:
-                found.set_table_replication(table, status, self._topology.last_tick_at)
+                local_cluster.set_table_replication(table, status, self._topology.last_tick_at)
                 return
         for kind in self._topology.shared_count_kinds(cluster):
             if OPENSIPS_CAPABILITY_BY_COUNTER[kind] == capability:
-                found.cluster_wide_counts.set_enabled(kind, status)
+                local_cluster.cluster_wide_counts.set_enabled(kind, status)
                 return
         raise ClusterCommandError("Capability not found")
 
@@ -150,12 +150,12 @@ class ClusterCommandExecutor:
             raise ClusterCommandError("This node cannot remove itself")
         if topology.find_node(cluster, node) is None:
             raise ClusterCommandError("Node not found")
-        left = [
+        remaining = [
             cluster_node
             for cluster_node in topology.nodes
             if (cluster_node.cluster_id, cluster_node.node_id) != (cluster, node)
         ]
-        topology.set_nodes(left)
+        topology.set_nodes(remaining)
 
     def _activate_sharing_tag(self, tag: str) -> None:
         name, _, cluster = tag.partition("/")
@@ -174,8 +174,8 @@ class ClusterCommandExecutor:
             raise ClusterCommandError(
                 "No cluster of this node replicates this data: see [cluster] contents"
             )
-        reached = [cluster.resync_now(self._topology.last_tick_at) for cluster in clusters]
-        if not any(reached):
+        results = [cluster.resync_now(self._topology.last_tick_at) for cluster in clusters]
+        if not any(results):
             raise ClusterCommandError("No other node can be reached")
 
 

@@ -88,36 +88,36 @@ class ReplicationLoopPacer:
         The result is 0 unless the last loop iteration was busy. The arguments are running totals of
         records sent, records applied and CPU time.
         """
-        turn_ns, self._last_cpu_time_ns = cpu_time_ns - self._last_cpu_time_ns, cpu_time_ns
-        self.last_iteration_exceeded_cpu_limit = turn_ns >= YIELD_AFTER_CPU_NS
+        iteration_ns, self._last_cpu_time_ns = cpu_time_ns - self._last_cpu_time_ns, cpu_time_ns
+        self.last_iteration_exceeded_cpu_limit = iteration_ns >= YIELD_AFTER_CPU_NS
         new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
-        others, self._applied_record_count = (
+        newly_applied, self._applied_record_count = (
             applied_records - self._applied_record_count,
             applied_records,
         )
         if new_records >= MIN_RECORDS_FOR_BATCH_SLEEP:
-            sleep_ms = BATCH_SLEEP_TO_CPU_TIME_RATIO * turn_ns // 1_000_000
+            sleep_ms = BATCH_SLEEP_TO_CPU_TIME_RATIO * iteration_ns // 1_000_000
             return min(max(sleep_ms, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
-        return MIN_BATCH_SLEEP_MS if others >= MIN_RECORDS_FOR_BATCH_SLEEP else 0
+        return MIN_BATCH_SLEEP_MS if newly_applied >= MIN_RECORDS_FOR_BATCH_SLEEP else 0
 
 
 class ClustererProcess:
     """The process that replicates this node's shared tables to and from its cluster peers."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        config = child.config
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        config = process_context.config
         assert config.cluster.bind is not None
-        assert child.clusterer_mailbox is not None
-        self.child = child
-        self.mailbox = child.clusterer_mailbox
-        self.change_ring = child.tables.changes
-        self.change_ring_eventfd = child.change_reader_eventfds[CLUSTER_CHANGE_READER]
-        self.saved_state = saved_state.load_saved_state(child, wall_ms())
+        assert process_context.clusterer_mailbox is not None
+        self.child = process_context
+        self.mailbox = process_context.clusterer_mailbox
+        self.change_ring = process_context.tables.changes
+        self.change_ring_eventfd = process_context.change_reader_eventfds[CLUSTER_CHANGE_READER]
+        self.saved_state = saved_state.load_saved_state(process_context, wall_ms())
         key = config.cluster.key_file
         secret = None if config.cluster.insecure or key is None else read_cluster_secret_key(key)
         self.bus = ClusterBus(config.node.id, config.cluster.bind, secret)
         self.topology = ClusterTopology(
-            child, self.bus, self.saved_state, self.request_immediate_tick
+            process_context, self.bus, self.saved_state, self.request_immediate_tick
         )
         self.provisioning_relay = ProvisioningSyncRelay(self.topology)
         self.history_event_relay = HistoryEventRelay(self.topology)
@@ -130,8 +130,8 @@ class ClustererProcess:
         self.node_list_loader = NodeListLoader(self.topology, self.command_executor)
         self.command_executor.reload_nodes = self.node_list_loader.reload
         self.status_reporter = ClusterStatusReporter(self.topology, self.command_executor.results)
-        self.sharing_tag_manager = SharingTagManager(child, self.clusters)
-        self.count_exchange = ClusterCountExchange(child, self.clusters)
+        self.sharing_tag_manager = SharingTagManager(process_context, self.clusters)
+        self.count_exchange = ClusterCountExchange(process_context, self.clusters)
         self.tick_pacer = ReplicationLoopPacer()
         self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
@@ -143,27 +143,27 @@ class ClustererProcess:
         # records sent and applied: now, and at the last report
         self.replicated_record_count = self.record_count_at_last_report = 0
         self.batch_sleep_poller = ZmqEpollPoller()  # the events that interrupt a batching sleep
-        for fd in (child.stop_fd, child.supervisor_liveness_fd):
+        for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
             self.batch_sleep_poller.register(fd)
             self.bus.poller.register(fd)
-        for fd in (self.change_ring_eventfd, self.mailbox.eventfd, child.wakeup_fd):
+        for fd in (self.change_ring_eventfd, self.mailbox.eventfd, process_context.wakeup_fd):
             # edge-triggered, because they are never read
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         if self.sharing_tag_manager.address_watch_fd >= 0:
             self.bus.poller.register(self.sharing_tag_manager.address_watch_fd)
         if secret is None:
-            child.log.warning("nodes are not authenticated", bind=config.cluster.bind)
+            process_context.log.warning("nodes are not authenticated", bind=config.cluster.bind)
         if not config.cluster.from_database:
             self.topology.set_nodes(configured_nodes(config))
             self.command_executor.replay_saved_commands()
-        child.prepare_reload = self.prepare_reload
+        process_context.prepare_reload = self.prepare_reload
 
-    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
+    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare to reload the cluster's node list and keys. Return the function that applies the
         new settings.
         """
-        cluster = child.config.cluster
-        nodes = None if cluster.from_database else configured_nodes(child.config)
+        cluster = process_context.config.cluster
+        nodes = None if cluster.from_database else configured_nodes(process_context.config)
 
         def commit() -> None:
             self.topology.peer_public_keys = dict(cluster.peer_keys)
@@ -177,13 +177,13 @@ class ClustererProcess:
 
     def serve(self) -> int:
         """Run the loop until asked to stop, then replicate the last changes."""
-        child = self.child
-        ended = {child.stop_fd, child.supervisor_liveness_fd}
+        process_context = self.child
+        exit_fds = {process_context.stop_fd, process_context.supervisor_liveness_fd}
         self.status_reporter.tick(monotonic_ms(), wall_ms())
         self.run_iteration(frozenset())
         while True:
             ready = self._wait_for_work()
-            if ended & ready:
+            if exit_fds & ready:
                 return self.shut_down()
             self.run_iteration(ready)
 
@@ -208,9 +208,9 @@ class ClustererProcess:
         applied = sum(cluster.outbox.counters["applied"] for cluster in clusters)
         self.replicated_record_count = sent + applied
         sleep_ms = self.tick_pacer.batch_sleep_ms(sent, applied, time.thread_time_ns())
-        waited_for = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
-        self.should_yield_cpu = waited_for or self.tick_pacer.last_iteration_exceeded_cpu_limit
-        return 0 if waited_for else sleep_ms  # the peer is waiting for snapshot frames
+        is_peer_waiting = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
+        self.should_yield_cpu = is_peer_waiting or self.tick_pacer.last_iteration_exceeded_cpu_limit
+        return 0 if is_peer_waiting else sleep_ms  # the peer is waiting for snapshot frames
 
     def prepare_poll_timeout_ms(self) -> int:
         """Return how many ms the main loop may wait for events.
@@ -221,14 +221,16 @@ class ClustererProcess:
         now = monotonic_ms()
         if not self.mailbox.prepare_to_sleep():
             return 0
-        others = (
+        other_timers_at = (
             min(self.next_status_report_at, self.next_sharing_tag_check_at) + self.timer_slack_ms
         )
-        wait = max(0, min(self.next_tick_at, others, now + IDLE_PERIODIC_CHECK_INTERVAL_MS) - now)
-        if wait > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
+        wait_ms = max(
+            0, min(self.next_tick_at, other_timers_at, now + IDLE_PERIODIC_CHECK_INTERVAL_MS) - now
+        )
+        if wait_ms > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
             self.next_tick_at = self.tick_pacer.next_tick_at
-            wait = max(0, self.next_tick_at - now)
-        return wait
+            wait_ms = max(0, self.next_tick_at - now)
+        return wait_ms
 
     def _request_wakeup_on_change(self) -> bool:
         if not self.table_stores:
@@ -269,11 +271,11 @@ class ClustererProcess:
         self.send_frames()
         # wake the readers of changes received from peers
         self.child.change_ring_reader_waker.wake()
-        is_calm = self.is_idle
+        is_idle = self.is_idle
         self.timer_slack_ms = (
-            IDLE_TICK_INTERVAL_MS if is_calm and self.are_sharing_tags_settled else 0
+            IDLE_TICK_INTERVAL_MS if is_idle and self.are_sharing_tags_settled else 0
         )
-        if not is_calm:
+        if not is_idle:
             self.next_status_report_at = min(
                 self.next_status_report_at, self.last_status_report_at + STATUS_REPORT_INTERVAL_MS
             )
@@ -309,7 +311,7 @@ class ClustererProcess:
     def receive_frames(self, now: int, ready_sockets: Container[object]) -> bool:
         """Pass the received frames to their clusters; return True if there were any."""
         has_frames = False
-        until = now + MAX_RECEIVE_MS_PER_ITERATION
+        deadline = now + MAX_RECEIVE_MS_PER_ITERATION
         while True:
             frames = self.bus.receive(FRAME_RECEIVE_BATCH_SIZE, ready_sockets)
             wall = wall_ms()
@@ -323,7 +325,7 @@ class ClustererProcess:
                         yield_cpu()
             has_frames |= bool(frames)
             now = monotonic_ms()
-            if len(frames) < FRAME_RECEIVE_BATCH_SIZE or now >= until:
+            if len(frames) < FRAME_RECEIVE_BATCH_SIZE or now >= deadline:
                 return has_frames
 
     def tick(self, now: int) -> None:
@@ -337,12 +339,15 @@ class ClustererProcess:
             self.next_count_exchange_at = now + DEFAULT_CLUSTER_TIMERS.counts_report_interval_ms
             self.count_exchange.publish_local_counts(now)
         has_more = self.count_exchange.apply_peer_counts(now, wall)
-        due = min(
-            (b.tick(now, wall) for b in self.clusters.values()), default=now + IDLE_TICK_INTERVAL_MS
+        due_at = min(
+            (cluster.tick(now, wall) for cluster in self.clusters.values()),
+            default=now + IDLE_TICK_INTERVAL_MS,
         )
-        if due > now:  # otherwise work is pending now
-            due = now + MIN_TICK_INTERVAL_MS if has_more else max(due, now + MIN_TICK_INTERVAL_MS)
-        self.next_tick_at = due
+        if due_at > now:  # otherwise work is pending now
+            due_at = (
+                now + MIN_TICK_INTERVAL_MS if has_more else max(due_at, now + MIN_TICK_INTERVAL_MS)
+            )
+        self.next_tick_at = due_at
 
     def send_frames(self) -> None:
         """Send the clusters' outgoing frames on the bus."""
@@ -392,7 +397,7 @@ class ClustererProcess:
             self.credential_invalidator.send,
             self.node_list_loader.on_query_result,
         )
-        if not any(take(message) for take in handlers):
+        if not any(handler(message) for handler in handlers):
             self.command_executor.on_message(message)
 
     # -- shutdown ----------------------------------------------------------------------------------
@@ -403,13 +408,15 @@ class ClustererProcess:
         """
         for fd in (self.child.stop_fd, self.child.supervisor_liveness_fd):
             self.bus.poller.unregister(fd)
-        until = time.monotonic() + SHUTDOWN_REPLICATION_TIMEOUT_S
-        while time.monotonic() < until:
+        deadline = time.monotonic() + SHUTDOWN_REPLICATION_TIMEOUT_S
+        while time.monotonic() < deadline:
             self._shutdown_iteration()
             if not self._has_workers():
                 break
-        until = time.monotonic() + SHUTDOWN_ACK_WAIT_S
-        while time.monotonic() < until and any(map(_has_unacked_changes, self.clusters.values())):
+        deadline = time.monotonic() + SHUTDOWN_ACK_WAIT_S
+        while time.monotonic() < deadline and any(
+            map(_has_unacked_changes, self.clusters.values())
+        ):
             self._shutdown_iteration()
         for cluster in self.clusters.values():
             cluster.announce_shutdown(accepts_no_calls=not self._has_workers())
@@ -419,8 +426,8 @@ class ClustererProcess:
         return 0
 
     def _has_workers(self) -> bool:
-        live = self.child.tables.process_table.occupied_rows()
-        return any(row.role.startswith("udp worker") for row in live)
+        rows = self.child.tables.process_table.occupied_rows()
+        return any(row.role.startswith("udp worker") for row in rows)
 
     def _shutdown_iteration(self) -> None:
         self.next_tick_at = 0
@@ -439,6 +446,6 @@ def _has_unacked_changes(cluster: Cluster) -> bool:
     )
 
 
-def serve(child: ChildProcessContext) -> int:
+def serve(process_context: ChildProcessContext) -> int:
     """Run the clusterer process until it is asked to stop."""
-    return ClustererProcess(child).serve()
+    return ClustererProcess(process_context).serve()

@@ -53,9 +53,9 @@ class LocationAdapter(ReplicationAdapter):
 class RegistrationAdapter(LocationAdapter):
     """Replication adapter for the location table, which also enforces `max_contacts`."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child.tables.location)
-        self._contact_limit = MaxContactsEnforcer(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context.tables.location)
+        self._contact_limit = MaxContactsEnforcer(process_context)
 
     def on_records_merged(self, key: bytes, local: bytes, remote: bytes) -> None:
         """Remove an AoR's bindings in excess of `max_contacts` after a peer's bindings were merged
@@ -82,13 +82,13 @@ class GatewayStateAdapter(ReplicationAdapter):
 class ScriptTableAdapter(ReplicationAdapter):
     """Replication adapter for the policy's script tables and for flood bans."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        tables = child.tables.script_tables
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        tables = process_context.tables.script_tables
         super().__init__(table_ids.SCRIPT_TABLES, next(iter(tables.values())), ScriptRecordCodec())
-        self._child = child
+        self._process_context = process_context
         self._tables = list(tables.values())
         self._tables_by_name = {name.encode(): table for name, table in tables.items()}
-        self._counters = child.tables.process_table.counters(child.process_row)
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
 
     def table_for_key(self, key: bytes) -> ScriptRecordStore | None:
         """Return the script table that stores a key, or None if only other nodes have it."""
@@ -98,11 +98,11 @@ class ScriptTableAdapter(ReplicationAdapter):
         """Return the next batch of records in a scan of all script tables, and the cursor at which
         to continue.
         """
-        number, bucket = divmod(cursor, SCAN_CURSOR_STRIDE_PER_TABLE)
-        rows, next_bucket = self._tables[number].scan(bucket, limit)
+        table_index, bucket = divmod(cursor, SCAN_CURSOR_STRIDE_PER_TABLE)
+        rows, next_bucket = self._tables[table_index].scan(bucket, limit)
         if next_bucket:
-            return rows, number * SCAN_CURSOR_STRIDE_PER_TABLE + next_bucket
-        return rows, (number + 1) % len(self._tables) * SCAN_CURSOR_STRIDE_PER_TABLE
+            return rows, table_index * SCAN_CURSOR_STRIDE_PER_TABLE + next_bucket
+        return rows, (table_index + 1) % len(self._tables) * SCAN_CURSOR_STRIDE_PER_TABLE
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the script table record to send to peers, or None if the record is invalid.
@@ -116,39 +116,41 @@ class ScriptTableAdapter(ReplicationAdapter):
         takes effect at once.
         """
         table = self.table_for_key(key)
-        done = table is not None and commit_script(table, key, commit_stamp, body, self._counters)
-        sources = self._child.tables.flood_sources
-        if done and sources is not None and key.startswith(b"\0"):
-            trusted = TrustedNetworks(self._child.config.flood.trusted)
+        is_committed = table is not None and commit_script(
+            table, key, commit_stamp, body, self._counters
+        )
+        sources = self._process_context.tables.flood_sources
+        if is_committed and sources is not None and key.startswith(b"\0"):
+            trusted = TrustedNetworks(self._process_context.config.flood.trusted)
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
             apply_ban_record(sources, trusted, key, body, *times)
-        return done
+        return is_committed
 
 
-def create_script_table_adapter(child: ChildProcessContext) -> ScriptTableAdapter | None:
+def create_script_table_adapter(process_context: ChildProcessContext) -> ScriptTableAdapter | None:
     """Return the adapter for the script tables, or None if there are none."""
-    return ScriptTableAdapter(child) if child.tables.script_tables else None
+    return ScriptTableAdapter(process_context) if process_context.tables.script_tables else None
 
 
-def _create_subscription_adapter(child: ChildProcessContext) -> LocationAdapter | None:
+def _create_subscription_adapter(process_context: ChildProcessContext) -> LocationAdapter | None:
     """Return the adapter for subscriptions, or None if there is no subscription table."""
-    table = child.tables.subscriptions
+    table = process_context.tables.subscriptions
     return None if table is None else LocationAdapter(table, table_ids.SUBSCRIPTIONS)
 
 
-def create_dialog_adapter(child: ChildProcessContext) -> DialogAdapter | None:
+def create_dialog_adapter(process_context: ChildProcessContext) -> DialogAdapter | None:
     """Return the adapter for dialogs, or None if dialogs are not tracked."""
-    table, members = child.tables.dialogs, child.tables.profiles
+    table, members = process_context.tables.dialogs, process_context.tables.profiles
     if table is None or members is None:
         return None
-    settings = child.config.dialog
-    divided = gateway_quota_cluster_id(child.config) > 0
-    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, divided)
+    settings = process_context.config.dialog
+    uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
+    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, uses_quotas)
     return DialogAdapter(
         table,
         profiles,
-        child.tables.process_table.counters(child.process_row),
-        child.config.node.id,
+        process_context.tables.process_table.counters(process_context.process_row),
+        process_context.config.node.id,
     )
 
 
@@ -167,13 +169,13 @@ ADAPTER_FACTORY_BY_TABLE: Final[
 
 
 def open_replicated_table_store(
-    child: ChildProcessContext, data_kinds: Collection[str]
+    process_context: ChildProcessContext, data_kinds: Collection[str]
 ) -> ReplicatedTableStore:
     """Return a `ReplicatedTableStore` for the tables named in `data_kinds`."""
-    wanted = [
-        item.table_id for item in REPLICATED_DATA_KINDS if item.table_id and item.name in data_kinds
+    table_ids = [
+        kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.name in data_kinds
     ]
-    adapters = [ADAPTER_FACTORY_BY_TABLE[table](child) for table in wanted]
+    adapters = [ADAPTER_FACTORY_BY_TABLE[table](process_context) for table in table_ids]
     return ReplicatedTableStore(
-        child.tables.changes, [item for item in adapters if item is not None]
+        process_context.tables.changes, [kind for kind in adapters if kind is not None]
     )

@@ -74,9 +74,9 @@ class ClusterStatusReporter:
         """Update the counters, the log, the saved state and the status page."""
         topology = self._topology
         self._update_counters(0, topology.bus.counters, STAT_ID_BY_BUS_COUNTER)
-        for number, cluster in topology.clusters.items():
-            self._update_counters(number, cluster.outbox.counters, STAT_ID_BY_CLUSTER_COUNTER)
-            self._log_cluster_events(number, cluster)
+        for cluster_id, cluster in topology.clusters.items():
+            self._update_counters(cluster_id, cluster.outbox.counters, STAT_ID_BY_CLUSTER_COUNTER)
+            self._log_cluster_events(cluster_id, cluster)
         for address in topology.bus.drain_rejected_addresses():
             self._warn_rate_limited(now, "cluster connection rejected", source=address)
         for node in topology.bus.drain_peers_rejecting_our_auth():
@@ -88,9 +88,9 @@ class ClusterStatusReporter:
     def _warn_rate_limited(self, now: int, event: str, **fields: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
         self._last_warned_at = {
-            item: at
-            for item, at in self._last_warned_at.items()
-            if now - at < REPEATED_WARNING_INTERVAL_MS
+            warning: warned_at
+            for warning, warned_at in self._last_warned_at.items()
+            if now - warned_at < REPEATED_WARNING_INTERVAL_MS
         }
         if (event, *fields.values()) not in self._last_warned_at:
             self._last_warned_at[event, *fields.values()] = now
@@ -121,7 +121,9 @@ class ClusterStatusReporter:
             self._next_save_retry_at = now + WRITE_RETRY_MS
             saved_state.write()
         synced = sorted(
-            number for number, cluster in clusters.items() if cluster.anti_entropy.has_complete_copy
+            cluster_id
+            for cluster_id, cluster in clusters.items()
+            if cluster.anti_entropy.has_complete_copy
         )
         if clusters and synced != saved_state.synced_clusters:
             saved_state.synced_clusters = synced
@@ -137,30 +139,30 @@ class ClusterStatusReporter:
             for cluster in self._topology.clusters.values()
             for link in cluster.link_by_peer.values()
         ]
-        reached = {link.peer_node_id for link in links if link.next_hop_node_id}
+        reachable = {link.peer_node_id for link in links if link.next_hop_node_id}
         if self._startup_grace_ends_at < 0:
             self._startup_grace_ends_at = now + PEER_DISCOVERY_GRACE_MS
             self._has_never_seen_peer = saved_state.reachable_peers is None
-        before = {*(saved_state.reachable_peers or ())}
+        was_reachable = {*(saved_state.reachable_peers or ())}
         if now < self._startup_grace_ends_at:
-            if self._has_never_seen_peer and reached - before:  # seen for the first time
-                saved_state.reachable_peers = sorted(reached | before)
+            if self._has_never_seen_peer and reachable - was_reachable:  # seen for the first time
+                saved_state.reachable_peers = sorted(reachable | was_reachable)
                 saved_state.write()
             return
-        lost = before & {link.peer_node_id for link in links} - reached
+        lost = was_reachable & {link.peer_node_id for link in links} - reachable
         # log before saving, so that a crash repeats the event rather than losing it
-        for node in sorted(lost | reached - before):
+        for node in sorted(lost | reachable - was_reachable):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
             self._topology.child.log.add_to_history(HistoryEvent(kind, wall, b"node %d" % node))
-        if sorted(reached) != saved_state.reachable_peers:
-            saved_state.reachable_peers = sorted(reached)
+        if sorted(reachable) != saved_state.reachable_peers:
+            saved_state.reachable_peers = sorted(reachable)
             saved_state.write()
 
     def _write_status_page(self, now: int, wall: int) -> None:
         topology = self._topology
         page = topology.child.tables.cluster_status
         assert page is not None
-        shown: dict[str, Any] = {
+        page_data: dict[str, Any] = {
             "at": wall,
             "epoch": topology.saved_state.epoch,
             "answers": self._command_results,
@@ -170,7 +172,7 @@ class ClusterStatusReporter:
             ],
         }
         try:
-            page.write(orjson.dumps(shown))
+            page.write(orjson.dumps(page_data))
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running
             topology.child.log.error("cluster status too large", reason=error)
 
@@ -190,37 +192,37 @@ class ClusterStatusReporter:
         included.
         """
         topology = self._topology
-        number = cluster.settings.cluster
-        shown: dict[str, Any] = status.clusterer_list(cluster, now)
-        rows = {row["node_id"]: row for row in shown["Nodes"]}
+        cluster_id = cluster.settings.cluster
+        listing: dict[str, Any] = status.clusterer_list(cluster, now)
+        rows = {row["node_id"]: row for row in listing["Nodes"]}
         nodes = []
         for node in sorted(topology.nodes, key=lambda cluster_node: cluster_node.node_id):
-            if node.cluster_id != number or node.node_id == cluster.settings.node:
+            if node.cluster_id != cluster_id or node.node_id == cluster.settings.node:
                 continue
-            off = {"link_state": "Down", "state": "disabled", "next_hop": "none"}
+            disabled_fields = {"link_state": "Down", "state": "disabled", "next_hop": "none"}
             nodes.append(
                 {
                     "node_id": node.node_id,
                     "db_id": node.db_id,
                     "url": f"tcp://{node.url}",
-                    **off,
+                    **disabled_fields,
                     **rows.get(node.node_id, {}),
                     "description": node.description or "none",
                     "sip_addr": node.sip_addr or "none",
                 }
             )
-        return {**shown, "Nodes": nodes}
+        return {**listing, "Nodes": nodes}
 
     def _format_capabilities(self, cluster: Cluster) -> dict[str, Any]:
-        shown: dict[str, Any] = status.clusterer_list_cap(cluster)
+        listing: dict[str, Any] = status.clusterer_list_cap(cluster)
         for kind in self._topology.shared_count_kinds(cluster.settings.cluster):
-            off = kind in cluster.cluster_wide_counts.disabled_count_kinds
+            is_disabled = kind in cluster.cluster_wide_counts.disabled_count_kinds
             # Counts are refreshed continuously, so they never need a sync.
-            shown["Capabilities"].append(
+            listing["Capabilities"].append(
                 {
                     "name": OPENSIPS_CAPABILITY_BY_COUNTER[kind],
                     "state": "Ok",
-                    "enabled": "no" if off else "yes",
+                    "enabled": "no" if is_disabled else "yes",
                 }
             )
-        return shown
+        return listing

@@ -82,61 +82,65 @@ class ClustererSavedState:
             "standing": self.persistent_commands,
         }
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
-        with os.fdopen(fd, "wb") as out:
-            out.write(orjson.dumps(data))
-            out.flush()
+        with os.fdopen(fd, "wb") as output:
+            output.write(orjson.dumps(data))
+            output.flush()
             os.fsync(fd)
         path.rename(self.file)
 
 
-def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedState:
+def load_saved_state(process_context: ChildProcessContext, wall: int) -> ClustererSavedState:
     """Load the clusterer's state file at startup, keeping only the parts that are still valid.
 
     The state is then saved again with a higher epoch, the number that identifies this run of the
     process to its peers.
     """
-    file = child.config.node.runtime_dir / STATE_FILE_NAME
-    before = _read_state_file(file)
-    epoch, page = before.get("epoch"), child.tables.cluster
-    known = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0
-    last = 0 if page is None else page.clusterer_start_epoch()
-    memory = ClustererSavedState(child, file, max(known + 1, last + 1, wall))
-    if last:  # only the clusterer has restarted, not the server
-        memory.persistent_commands = _parse_commands(before.get("standing"))
-    reached = before.get("reached")
+    file = process_context.config.node.runtime_dir / STATE_FILE_NAME
+    saved = _read_state_file(file)
+    epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster
+    saved_epoch = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0
+    last_epoch = 0 if cluster_state is None else cluster_state.clusterer_start_epoch()
+    memory = ClustererSavedState(process_context, file, max(saved_epoch + 1, last_epoch + 1, wall))
+    if last_epoch:  # only the clusterer has restarted, not the server
+        memory.persistent_commands = _parse_commands(saved.get("standing"))
+    reached = saved.get("reached")
     if isinstance(reached, list):
         memory.reachable_peers = [item for item in reached if isinstance(item, int)]
-    memory.table_hash_seeds = read_table_hash_seeds(child)
+    memory.table_hash_seeds = read_table_hash_seeds(process_context)
     # Tables that were recreated since are empty, whatever was synced before.
-    if before.get("tables") == memory.table_hash_seeds:
-        synced = before.get("synced")
+    if saved.get("tables") == memory.table_hash_seeds:
+        synced = saved.get("synced")
         memory.synced_clusters = [item for item in _as_list(synced) if isinstance(item, int)]
-    nodes = before.get("nodes")
+    nodes = saved.get("nodes")
     if isinstance(nodes, list) and all(map(_is_node_row, nodes)):
         memory.node_rows = nodes
     memory.write()
     return memory
 
 
-def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
+def read_table_hash_seeds(process_context: ChildProcessContext) -> list[int]:
     """Return the hash seed of each replicated table. A changed seed shows that a table was
     recreated.
     """
-    shared = [
+    table_names = [
         kind.name
         for kind in REPLICATED_DATA_KINDS
-        if kind.table_id and child.config.is_content_replicated(kind.name)
+        if kind.table_id and process_context.config.is_content_replicated(kind.name)
     ]
-    scripts = child.tables.script_tables.values() if SCRIPT_TABLES_DATA_NAME in shared else ()
+    scripts = (
+        process_context.tables.script_tables.values()
+        if SCRIPT_TABLES_DATA_NAME in table_names
+        else ()
+    )
     table_by_name = {
-        LOCATION_DATA_NAME: child.tables.location,
-        DIALOGS_DATA_NAME: child.tables.dialogs,
-        GATEWAY_STATES_DATA_NAME: child.tables.destinations,
-        SUBSCRIPTIONS_DATA_NAME: child.tables.subscriptions,
-        STORED_REQUESTS_DATA_NAME: child.tables.stored_requests,
+        LOCATION_DATA_NAME: process_context.tables.location,
+        DIALOGS_DATA_NAME: process_context.tables.dialogs,
+        GATEWAY_STATES_DATA_NAME: process_context.tables.destinations,
+        SUBSCRIPTIONS_DATA_NAME: process_context.tables.subscriptions,
+        STORED_REQUESTS_DATA_NAME: process_context.tables.stored_requests,
     }
     tables = [
-        *(table_by_name[name] for name in shared if name != SCRIPT_TABLES_DATA_NAME),
+        *(table_by_name[name] for name in table_names if name != SCRIPT_TABLES_DATA_NAME),
         *scripts,
     ]
     return [0 if table is None else table.seed for table in tables]
@@ -162,7 +166,7 @@ def _parse_commands(stored: object) -> list[SavedCommand]:
 
 def _read_state_file(file: Path) -> dict[str, Any]:
     try:
-        found = orjson.loads(file.read_bytes())
+        content = orjson.loads(file.read_bytes())
     except (OSError, orjson.JSONDecodeError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return content if isinstance(content, dict) else {}

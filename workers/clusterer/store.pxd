@@ -24,11 +24,11 @@ cdef class ReplicatedTableStore:
     cdef set _own_write_ring_positions
 
     @cython.locals(reader=ChangeReader, ring=ChangeRing, keys=list, state=int, table=int,
-                   adapter=ReplicationAdapter, taken=Py_ssize_t)
+                   adapter=ReplicationAdapter, count=Py_ssize_t)
     cpdef Py_ssize_t read_changes(
         self, Py_ssize_t limit, long long now, ChangeEncoder encoder
     ) except -2
-    @cython.locals(table=SharedHashTable, key=bytes, payload=bytes, body=bytes)
+    @cython.locals(table=SharedHashTable, key=bytes, payload=bytes)
     cdef int _encode_records(
         self, ReplicationAdapter adapter, list keys, ChangeEncoder encoder
     ) except -1
@@ -42,6 +42,6 @@ cdef class ReplicatedTableStore:
                    local=bytes,
                    merged=bytes, _=int)
     cpdef bytes merge_peer_record(self, int table, bytes key, bytes body, cutoffs)
-    @cython.locals(adapter=ReplicationAdapter, number="long long", following="long long", key=bytes,
-                   payload=bytes, body=bytes, found=list)
+    @cython.locals(adapter=ReplicationAdapter, table_index="long long", next_position="long long",
+                   key=bytes, payload=bytes, body=bytes, records=list)
     cpdef tuple scan_records(self, long long cursor, Py_ssize_t limit)

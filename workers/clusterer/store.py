@@ -53,8 +53,8 @@ class ReplicatedTableStore:
 
         The given set replaces the previous one.
         """
-        shown = [adapter for adapter in self._all_adapters if adapter.table_id not in tables]
-        self.adapters = {adapter.table_id: adapter for adapter in shown}
+        included = [adapter for adapter in self._all_adapters if adapter.table_id not in tables]
+        self.adapters = {adapter.table_id: adapter for adapter in included}
         self.tables = tuple(sorted(self.adapters))
 
     @property
@@ -79,8 +79,8 @@ class ReplicatedTableStore:
         ring = reader.ring
         keys: list[bytes] = []
         adapter: ReplicationAdapter | None = None
-        taken = 0
-        while taken < limit:
+        count = 0
+        while count < limit:
             state = reader.read_next_entry(now)
             if state == _RING_NO_ENTRY_YET:
                 break
@@ -100,9 +100,9 @@ class ReplicatedTableStore:
                 self._own_write_ring_positions.discard(ring.next_position)
             elif adapter is not None:
                 keys.append(ring.key)
-                taken += 1
+                count += 1
         self._encode_records(adapter, keys, encoder)
-        return taken
+        return count
 
     def _encode_records(
         self, adapter: ReplicationAdapter | None, keys: list[bytes], encoder: ChangeEncoder
@@ -181,16 +181,16 @@ class ReplicatedTableStore:
         Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete. The
         cursor's bits above `SCAN_CURSOR_POSITION_BITS` select the table.
         """
-        number = cursor >> SCAN_CURSOR_POSITION_BITS
-        if number >= len(self.tables):  # tables have been excluded since the scan began
+        table_index = cursor >> SCAN_CURSOR_POSITION_BITS
+        if table_index >= len(self.tables):  # tables have been excluded since the scan began
             return [], 0
-        adapter = self.adapters[self.tables[number]]
-        rows, following = adapter.scan(cursor & SCAN_CURSOR_POSITION_MASK, limit)
-        found: list[ReplicatedRecord] = []
+        adapter = self.adapters[self.tables[table_index]]
+        rows, next_position = adapter.scan(cursor & SCAN_CURSOR_POSITION_MASK, limit)
+        records: list[ReplicatedRecord] = []
         for key, payload in rows:
             body = adapter.body_to_replicate(key, payload)
             if body is not None:
-                found.append((adapter.table_id, key, body))
-        if following == 0:
-            number = (number + 1) % len(self.tables)
-        return found, number << SCAN_CURSOR_POSITION_BITS | following
+                records.append((adapter.table_id, key, body))
+        if next_position == 0:
+            table_index = (table_index + 1) % len(self.tables)
+        return records, table_index << SCAN_CURSOR_POSITION_BITS | next_position

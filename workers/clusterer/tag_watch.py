@@ -32,17 +32,19 @@ class SharingTagManager:
     A sharing tag determines which node of a cluster is active and which is backup.
     """
 
-    def __init__(self, child: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
-        cluster_state = child.tables.cluster
+    def __init__(
+        self, process_context: ChildProcessContext, clusters: Mapping[int, Cluster]
+    ) -> None:
+        cluster_state = process_context.tables.cluster
         assert cluster_state is not None
-        self._log = child.log
+        self._log = process_context.log
         self._cluster_state: SharedClusterState = cluster_state
-        self._location_table = child.tables.location
-        self._dialog_table, self._config = child.tables.dialogs, child.config
+        self._location_table = process_context.tables.location
+        self._dialog_table, self._config = process_context.tables.dialogs, process_context.config
         self._clusters = clusters
         self._virtual_ip_by_tag: dict[str, Address] = {
             name: ipaddress.ip_address(tag.address)
-            for member in child.config.cluster.clusters
+            for member in process_context.config.cluster.clusters
             for name, tag in member.tags.items()
             if tag.address is not None
         }
@@ -75,9 +77,9 @@ class SharingTagManager:
 
         Return True if a tag has changed, which must be announced to the peers at once.
         """
-        for number, cluster in self._clusters.items():
-            if number not in self._clusters_with_restored_tags:
-                self._clusters_with_restored_tags.add(number)
+        for cluster_id, cluster in self._clusters.items():
+            if cluster_id not in self._clusters_with_restored_tags:
+                self._clusters_with_restored_tags.add(cluster_id)
                 self._restore_tag_states(cluster)
         if self._address_watcher is not None:
             self._address_watcher.read_pending_messages()
@@ -100,14 +102,14 @@ class SharingTagManager:
             return False
         for cluster in self._clusters.values():
             peers = cluster.membership.peers  # a node that sends BYE is marked down there at once
-            there = {
+            reachable = {
                 node
                 for node, link in cluster.link_by_peer.items()
                 if link.next_hop_node_id and peers[node].last_seen_at != NEVER_SEEN_TIMESTAMP
             }
             for name in cluster.sharing_tags.names:
                 active_node = cluster.sharing_tags.get(name).active_node
-                if active_node not in {0, cluster.settings.node, *there}:
+                if active_node not in {0, cluster.settings.node, *reachable}:
                     return False
                 if active_node == 0 and self._had_virtual_ip_by_tag.get(name):
                     return False
@@ -163,10 +165,10 @@ class SharingTagManager:
         `name`. Nothing is logged if it is 0 or this node, or if the conflict has already been
         logged.
         """
-        other = active_node if active_node != cluster.settings.node else 0
-        if other and self._split_brain_peer_by_tag.get(name, 0) != other:
-            self._log.warning("address is on two nodes", address=address, tag=name, node=other)
-        self._split_brain_peer_by_tag[name] = other
+        rival_node = active_node if active_node != cluster.settings.node else 0
+        if rival_node and self._split_brain_peer_by_tag.get(name, 0) != rival_node:
+            self._log.warning("address is on two nodes", address=address, tag=name, node=rival_node)
+        self._split_brain_peer_by_tag[name] = rival_node
 
     def _take_over_tags(self, now: int, wall: int) -> None:
         """Become active for the sharing tags of a peer that has shut down cleanly.
@@ -197,19 +199,19 @@ class SharingTagManager:
         Return True if the state of a sharing tag has changed.
         """
         cluster_state, changed = self._cluster_state, False
-        for number, cluster in self._clusters.items():
+        for cluster_id, cluster in self._clusters.items():
             for name in cluster.sharing_tags.names:
-                tag, known = name.encode(), cluster.sharing_tags.get(name)
+                tag, tag_state = name.encode(), cluster.sharing_tags.get(name)
                 is_active = cluster.sharing_tags.is_active(name)
                 if (cluster_state.sharing_tag_epoch(tag), cluster_state.is_active_for_tag(tag)) != (
-                    known.activation_epoch,
+                    tag_state.activation_epoch,
                     is_active,
                 ):
-                    cluster_state.set_sharing_tag_state(tag, known.activation_epoch, is_active)
+                    cluster_state.set_sharing_tag_state(tag, tag_state.activation_epoch, is_active)
                     changed = True
-            synced = cluster.anti_entropy.is_synced()
-            if cluster_state.is_synced(number) != synced:
-                cluster_state.set_synced(number, synced)
+            is_synced = cluster.anti_entropy.is_synced()
+            if cluster_state.is_synced(cluster_id) != is_synced:
+                cluster_state.set_synced(cluster_id, is_synced)
         return changed
 
     def _publish_expiry_cutoffs(self, wall: int) -> None:
@@ -224,22 +226,26 @@ class SharingTagManager:
                 for cluster in self._clusters.values()
                 for link in cluster.link_by_peer.values()
             ]
-            unaware = any(
+            has_older_peer = any(
                 link.next_hop_node_id and not link.supports_opensips_dialog_ids for link in links
             )
-            size = 0 if unaware else opensips_hash_size(self._config.dialog)
+            size = 0 if has_older_peer else opensips_hash_size(self._config.dialog)
             if size != self._dialog_table.opensips_hash_size:
                 self._dialog_table.set_opensips_hash_size(size)
-        of_tables = [cluster for cluster in self._clusters.values() if cluster.settings.all_tables]
-        if of_tables:
-            crowded = has_excess_tombstones(self._location_table)
-            for cluster in of_tables:
-                cluster.replication.is_low_on_table_space = crowded
-            horizons = [cluster.replication.compute_expiry_cutoffs(wall) for cluster in of_tables]
+        table_clusters = [
+            cluster for cluster in self._clusters.values() if cluster.settings.all_tables
+        ]
+        if table_clusters:
+            has_excess = has_excess_tombstones(self._location_table)
+            for cluster in table_clusters:
+                cluster.replication.is_low_on_table_space = has_excess
+            all_cutoffs = [
+                cluster.replication.compute_expiry_cutoffs(wall) for cluster in table_clusters
+            ]
             self._cluster_state.set_expiry_cutoffs(
-                min(horizon.tombstone_cutoff_version for horizon in horizons),
-                min(cluster.replication.fully_replicated_version() for cluster in of_tables),
-                max(horizon.replica_expiry_grace_s for horizon in horizons),
+                min(cluster_cutoffs.tombstone_cutoff_version for cluster_cutoffs in all_cutoffs),
+                min(cluster.replication.fully_replicated_version() for cluster in table_clusters),
+                max(cluster_cutoffs.replica_expiry_grace_s for cluster_cutoffs in all_cutoffs),
             )
 
 
@@ -269,17 +275,19 @@ def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
     That is the case if `departed_node` shut down cleanly and this node has the lowest remaining
     node ID.
     """
-    known = cluster.membership.peers.get(departed_node)
+    peer = cluster.membership.peers.get(departed_node)
     if (
-        known is None
-        or known.last_heartbeat is None
-        or known.last_seen_at != NEVER_SEEN_TIMESTAMP
+        peer is None
+        or peer.last_heartbeat is None
+        or peer.last_seen_at != NEVER_SEEN_TIMESTAMP
         or not cluster.enabled
     ):
         return False
-    others = [node for node, mutual in cluster.membership.list_live_peers(now) if mutual]
+    live_peers = [node for node, is_mutual in cluster.membership.list_live_peers(now) if is_mutual]
     return all(
-        cluster.settings.node < item for item in others if cluster.membership.is_peer_enabled(item)
+        cluster.settings.node < item
+        for item in live_peers
+        if cluster.membership.is_peer_enabled(item)
     )
 
 

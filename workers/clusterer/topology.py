@@ -31,36 +31,38 @@ class ClusterTopology:
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         bus: ClusterBus,
         saved_state: ClustererSavedState,
         wake: Callable[[], None],
     ) -> None:
-        self.child = child
+        self.child = process_context
         self.bus = bus
         self.saved_state = saved_state
         self.wake_main_loop = wake  # wakes the main loop
-        self.version_clock = HybridClock(child.config.cluster.max_clock_lead_seconds * 1_000)
+        self.version_clock = HybridClock(
+            process_context.config.cluster.max_clock_lead_seconds * 1_000
+        )
         self.clusters: dict[int, Cluster] = {}
         # called for each new cluster
         self.cluster_created_callbacks: list[Callable[[Cluster], None]] = []
         self.table_stores: list[ReplicatedTableStore] = []
         self.nodes: list[ClusterNode] = []
-        self.peer_public_keys = dict(child.config.cluster.peer_keys)
+        self.peer_public_keys = dict(process_context.config.cluster.peer_keys)
         # (cluster, node) pairs disabled by an operator
         self.disabled_nodes: set[tuple[int, int]] = set()
-        self.anycast_relay = AnycastRelay(child, self.clusters)
-        if child.config.cluster.anycast:
+        self.anycast_relay = AnycastRelay(process_context, self.clusters)
+        if process_context.config.cluster.anycast:
             self.cluster_created_callbacks.append(self.anycast_relay.register_frame_handlers)
         self.last_tick_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
         """Apply a node list: create the clusters if needed and update their peers and the bus."""
         self.nodes = nodes
-        me = self.child.config.node.id
+        node_id = self.child.config.node.id
         urls: dict[int, Endpoint] = {}
         for member in self.child.config.cluster.clusters:
-            cluster_node = self.find_node(member.id, me)
+            cluster_node = self.find_node(member.id, node_id)
             peers = self.enabled_peers(member.id)
             urls |= {peer.node_id: peer.url for peer in peers}
             cluster = self._get_or_create_cluster(member, tuple(peer.node_id for peer in peers))
@@ -72,10 +74,10 @@ class ClusterTopology:
                 tuple(peer.node_id for peer in peers),
                 {peer.node_id: peer.priority for peer in peers},
             )
-            off = (member.id, me) in self.disabled_nodes
-            takes_part = cluster_node is not None and cluster_node.enabled and not off
-            if takes_part != cluster.enabled:
-                cluster.set_enabled(takes_part)
+            is_disabled = (member.id, node_id) in self.disabled_nodes
+            is_member = cluster_node is not None and cluster_node.enabled and not is_disabled
+            if is_member != cluster.enabled:
+                cluster.set_enabled(is_member)
         self.bus.set_peers(urls, self.peer_public_keys)
         if not self.child.config.cluster.insecure:
             for node in sorted(set(urls) - set(self.peer_public_keys)):
@@ -95,12 +97,12 @@ class ClusterTopology:
 
     def find_node(self, cluster: int, node: int) -> ClusterNode | None:
         """Return a node's definition in a cluster, or None if it is not a member."""
-        same = (
+        matches = (
             cluster_node
             for cluster_node in self.nodes
             if (cluster_node.cluster_id, cluster_node.node_id) == (cluster, node)
         )
-        return next(same, None)
+        return next(matches, None)
 
     def shared_count_kinds(self, cluster: int) -> list[int]:
         """Return the kinds of counts (dialog profiles, rate limits) that a cluster's nodes
@@ -131,16 +133,21 @@ class ClusterTopology:
             secret_fingerprint=make_secret_fingerprint(self.child.secret, cluster_settings.id),
             table_names=OPENSIPS_CAPABILITY_BY_TABLE,
         )
-        synced = cluster_settings.id in self.saved_state.synced_clusters
+        was_synced = cluster_settings.id in self.saved_state.synced_clusters
         members = self.child.tables.profiles
         channel_counters = None
         if members is not None and cluster_settings.id == gateway_quota_cluster_id(config):
             channel_counters = GatewayChannelCounters(self.child, members)
         cluster = Cluster(
-            settings, store, self.version_clock, self.saved_state.epoch, synced, channel_counters
+            settings,
+            store,
+            self.version_clock,
+            self.saved_state.epoch,
+            was_synced,
+            channel_counters,
         )
-        for listen in self.cluster_created_callbacks:
-            listen(cluster)
+        for callback in self.cluster_created_callbacks:
+            callback(cluster)
         self.table_stores.append(store)
         self.clusters[cluster_settings.id] = cluster
         return cluster

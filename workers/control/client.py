@@ -76,8 +76,8 @@ def send_command(
     # for example, the server ran out of memory; its log has the reason
     if not line.endswith(b"\n"):
         raise SipherdError("the server closed the connection before the response was complete.")
-    answer: dict[str, Any] = json.loads(line)
-    return answer
+    response: dict[str, Any] = json.loads(line)
+    return response
 
 
 def _connect_and_send(directory: Path, request: bytes, deadline: float) -> socket.socket:
@@ -107,13 +107,13 @@ def _send_request(server: socket.socket, request: bytes, directory: Path, deadli
 
 def _read_line(server: socket.socket, directory: Path, deadline: float) -> bytes:
     """Read one line. Raise TimeoutError at the deadline or if the server is frozen."""
-    found = bytearray()
-    while not found.endswith(b"\n"):
-        piece = _retry_on_timeout(partial(server.recv, READ_CHUNK_BYTES), directory, deadline)
-        if not piece:
+    line = bytearray()
+    while not line.endswith(b"\n"):
+        chunk = _retry_on_timeout(partial(server.recv, READ_CHUNK_BYTES), directory, deadline)
+        if not chunk:
             break
-        found += piece
-    return bytes(found)
+        line += chunk
+    return bytes(line)
 
 
 def _retry_on_timeout(call: Callable[[], ResultT], directory: Path, deadline: float) -> ResultT:

@@ -40,22 +40,22 @@ class BufferedSocketStream:
         Raise `ReadLimitExceeded` if more than `limit` bytes precede the delimiter.
         """
         searched = 0
-        while (at := self._buffer.find(delimiter, searched)) < 0:
+        while (position := self._buffer.find(delimiter, searched)) < 0:
             if len(self._buffer) > limit:
                 raise ReadLimitExceeded
             searched = max(0, len(self._buffer) - len(delimiter) + 1)
-            piece = await self._loop.sock_recv(self.connection, READ_CHUNK_BYTES)
-            if not piece:
+            chunk = await self._loop.sock_recv(self.connection, READ_CHUNK_BYTES)
+            if not chunk:
                 return self._pop_buffered_bytes(len(self._buffer))
-            self._buffer += piece
-        if at > limit:
+            self._buffer += chunk
+        if position > limit:
             raise ReadLimitExceeded
-        return self._pop_buffered_bytes(at + len(delimiter))
+        return self._pop_buffered_bytes(position + len(delimiter))
 
     def _pop_buffered_bytes(self, size: int) -> bytes:
-        taken = bytes(self._buffer[:size])
+        data = bytes(self._buffer[:size])
         del self._buffer[:size]
-        return taken
+        return data
 
     async def read(self) -> bytes:
         """Return the next available bytes, or b"" if the peer has closed the connection."""
@@ -77,11 +77,11 @@ class BufferedSocketStream:
 
     def close(self) -> None:
         """Unregister the socket from the event loop and close it."""
-        number = self.connection.fileno()
+        fd = self.connection.fileno()
         try:
-            if number >= 0:  # leave no stale watchers for the next user of this descriptor
-                self._loop.remove_reader(number)
-                self._loop.remove_writer(number)
+            if fd >= 0:  # leave no stale watchers for the next user of this descriptor
+                self._loop.remove_reader(fd)
+                self._loop.remove_writer(fd)
         finally:
             self.connection.close()
 
@@ -138,8 +138,8 @@ class LimitedConnectionServer:
 
     def close_in_child(self) -> None:
         """Close the inherited sockets in a forked child. The parent keeps serving them."""
-        socks = [self._listener] if self._listener is not None else []
-        for sock in (*socks, *(stream.connection for stream in self._tasks_by_stream)):
+        sockets = [self._listener] if self._listener is not None else []
+        for sock in (*sockets, *(stream.connection for stream in self._tasks_by_stream)):
             sock.close()
 
     def mark_recently_used(self, stream: BufferedSocketStream) -> None:
@@ -157,8 +157,8 @@ class LimitedConnectionServer:
 
     def close_all(self) -> None:
         """Close all open connections and cancel their tasks."""
-        ended, self._tasks_by_stream = self._tasks_by_stream, {}
-        for stream, task in ended.items():
+        tasks_by_stream, self._tasks_by_stream = self._tasks_by_stream, {}
+        for stream, task in tasks_by_stream.items():
             task.cancel()
             stream.close()
 
@@ -206,11 +206,11 @@ def accept_without_fd_leak(listener: socket.socket) -> socket.socket:
     if no socket object is created. This is safe only in a single-threaded process, because another
     thread could take that number meanwhile.
     """
-    number = os.dup(listener.fileno())
-    os.close(number)  # the lowest free descriptor, which accept(2) will use
+    next_fd = os.dup(listener.fileno())
+    os.close(next_fd)  # the lowest free descriptor, which accept(2) will use
     try:
         return listener.accept()[0]
     except BaseException:
         with contextlib.suppress(OSError):  # usually the descriptor was never opened
-            os.close(number)
+            os.close(next_fd)
         raise

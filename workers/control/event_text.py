@@ -127,61 +127,64 @@ def format_event_sentence(
 def _describe_call(
     event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter
 ) -> str:
-    subject, other = formatter.format_name(event.user), formatter.format_name(event.callee_aor)
-    is_by = b"@" in event.transferred_by and normalize_search_name(
+    subject, other_party = (
+        formatter.format_name(event.user),
+        formatter.format_name(event.callee_aor),
+    )
+    is_transferor = b"@" in event.transferred_by and normalize_search_name(
         search_term
     ) == normalize_search_name(event.transferred_by)
-    if is_by:
-        action = f"transferred {subject} to {other}"
+    if is_transferor:
+        action = f"transferred {subject} to {other_party}"
     elif search_term and normalize_search_name(search_term) == normalize_search_name(
         event.callee_aor
     ):
         action = f"{subject} called"
     elif search_term and normalize_search_name(search_term) == normalize_search_name(event.user):
-        action = f"called {other}"
+        action = f"called {other_party}"
     else:
-        action = f"{subject} called {other}"
+        action = f"{subject} called {other_party}"
     if event.transferred_by.startswith(B2B_COMMAND_PREFIX):
         action += f", by the command {formatter.format_text(event.transferred_by)}"
-    elif event.transferred_by and not is_by:
+    elif event.transferred_by and not is_transferor:
         action += f", transferred by {formatter.format_name(event.transferred_by)}"
     if event.code != 200:
         return f"{action}: {format_rejection_sentence(event, formatter)}"
-    by = (
+    via_gateway = (
         f", via {formatter.format_name(event.gateways.rpartition(b' ')[2])}"
         if event.gateways
         else ""
     )
-    return f"{action}, talked for {format_duration(event.seconds)}{by}"
+    return f"{action}, talked for {format_duration(event.seconds)}{via_gateway}"
 
 
 def format_rejection_sentence(
     event: HistoryEvent, formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER
 ) -> str:
     """Describe which party or check rejected a request, and with what response."""
-    said = (
+    response = (
         f'{event.code} "{formatter.format_text(event.phrase)}"' if event.phrase else str(event.code)
     )
     if event.details:
-        said += f" ({formatter.format_text(event.details)})"
+        response += f" ({formatter.format_text(event.details)})"
     if not event.rejected_by:
         return (
             "the caller cancelled"
             if event.code == REQUEST_TERMINATED_STATUS
-            else f"ended with {said}"
+            else f"ended with {response}"
         )
     if event.rejected_by in TEMPLATE_BY_REJECTING_PARTY:
-        return TEMPLATE_BY_REJECTING_PARTY[event.rejected_by].format(said=said)
+        return TEMPLATE_BY_REJECTING_PARTY[event.rejected_by].format(said=response)
     for kind, template in TEMPLATE_BY_NAMED_REJECTING_PARTY.items():
         if event.rejected_by.startswith(kind):
             name = event.rejected_by[len(kind) :]
-            shown = (
+            formatted_name = (
                 formatter.format_name(name)
                 if kind == REJECTED_BY_GATEWAY
                 else formatter.format_text(name)
             )
-            return template.format(name=shown, said=said)
-    return f"rejected ({formatter.format_text(event.rejected_by)}): {said}"
+            return template.format(name=formatted_name, said=response)
+    return f"rejected ({formatter.format_text(event.rejected_by)}): {response}"
 
 
 def format_duration(seconds: int) -> str:
@@ -195,6 +198,6 @@ def format_duration(seconds: int) -> str:
 
 def format_clock_time(seconds: int) -> str:
     """Format a Unix time as HH:MM, with the date if it is not today."""
-    then = time.localtime(seconds)
-    is_today = then[:3] == time.localtime()[:3]
-    return time.strftime("%H:%M" if is_today else "%Y-%m-%d %H:%M", then)
+    local_time = time.localtime(seconds)
+    is_today = local_time[:3] == time.localtime()[:3]
+    return time.strftime("%H:%M" if is_today else "%Y-%m-%d %H:%M", local_time)

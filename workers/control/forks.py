@@ -23,8 +23,8 @@ ResponseBody = bytes | mmap  # an mmap lets a large result be paged in as it is 
 class ForkRunner:
     """Runs functions in forked processes, each with a snapshot of this process's memory."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
         # the parent's connections, which each fork closes
         self.servers_to_close_in_fork: list[LimitedConnectionServer] = []
         self._fork_semaphore = asyncio.Semaphore(MAX_FORKS)
@@ -35,24 +35,24 @@ class ForkRunner:
         Raise OSError if the fork dies and TimeoutError if it takes too long.
         """
         async with self._fork_semaphore:
-            answer = os.memfd_create("answer")
+            output_fd = os.memfd_create("answer")
             try:
                 pid = os.fork()
                 if pid == 0:
-                    self._run_child(function, answer)
+                    self._run_child(function, output_fd)
                 if await _wait_for_exit(pid):
                     raise ChildProcessError("the process that ran the command crashed")
-                size = os.fstat(answer).st_size
-                return mmap(answer, size, prot=PROT_READ) if size else b""
+                size = os.fstat(output_fd).st_size
+                return mmap(output_fd, size, prot=PROT_READ) if size else b""
             finally:
-                os.close(answer)
+                os.close(output_fd)
 
     def _run_child(self, function: Callable[[], bytes], output_fd: int) -> NoReturn:
         """Run `function` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
             os.nice(FORK_NICENESS)
-            self._child.disable_heartbeat()
+            self._process_context.disable_heartbeat()
             for inherited_server in self.servers_to_close_in_fork:
                 inherited_server.close_in_child()
             with os.fdopen(output_fd, "wb") as file:
@@ -60,24 +60,24 @@ class ForkRunner:
             status = 0
         except Exception as error:  # noqa: BLE001 - its parent learns that there is no answer
             trace = "".join(format_tb(error.__traceback__))[-2_500:]
-            self._child.log.error("command failed", error=repr(error), trace=trace)
+            self._process_context.log.error("command failed", error=repr(error), trace=trace)
         finally:
             os._exit(status)
 
 
 async def _wait_for_exit(pid: int) -> int:
     """Wait for a child process and return its status. Kill it on timeout or cancellation."""
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
-    watch = -1
+    loop, exited = asyncio.get_running_loop(), asyncio.Event()
+    pidfd = -1
     try:
-        watch = os.pidfd_open(pid)
-        loop.add_reader(watch, ended.set)
+        pidfd = os.pidfd_open(pid)
+        loop.add_reader(pidfd, exited.set)
         async with asyncio.timeout(FORK_TIMEOUT_S):
-            await ended.wait()
+            await exited.wait()
     finally:
-        if watch >= 0:
-            loop.remove_reader(watch)
-            os.close(watch)
+        if pidfd >= 0:
+            loop.remove_reader(pidfd)
+            os.close(pidfd)
         # safe after exit too: the child is a zombie until it is reaped
         os.kill(pid, signal.SIGKILL)
         _, status = os.waitpid(pid, 0)

@@ -144,18 +144,18 @@ def check_health(directory: Path) -> HealthCheckResult:
     """Check the health of the server that uses this runtime directory, retrying briefly on
     failure.
     """
-    until = time.monotonic() + CHECK_TIMEOUT_S
+    deadline = time.monotonic() + CHECK_TIMEOUT_S
     try:
         if not is_runtime_dir_in_use(directory):
             return HealthCheckResult(
                 HealthStatus.NOT_SERVING, f"not serving: no server is running in {directory}"
             )
         for _ in range(MAX_CHECK_ATTEMPTS):
-            found = _check_health_once(directory)
-            if found.status is not HealthStatus.NOT_SERVING or time.monotonic() >= until:
+            health = _check_health_once(directory)
+            if health.status is not HealthStatus.NOT_SERVING or time.monotonic() >= deadline:
                 break
             time.sleep(CHECK_RETRY_DELAY_S)
-        return found
+        return health
     except PermissionError:
         reason = (
             f"{directory} belongs to another user: run this command as root or as the server's user"
@@ -165,15 +165,15 @@ def check_health(directory: Path) -> HealthCheckResult:
 
 def watch_health(directory: Path) -> Iterator[HealthCheckResult]:
     """Yield the server's current health, and then again each time its status changes."""
-    known = None
+    last_status = None
     while True:
-        found = check_health(directory)
-        if found.status is not known:
-            known = found.status
-            yield found
+        health = check_health(directory)
+        if health.status is not last_status:
+            last_status = health.status
+            yield health
         time.sleep(
             CHECK_RETRY_DELAY_S
-            if found.status is HealthStatus.NOT_SERVING
+            if health.status is HealthStatus.NOT_SERVING
             else HEALTH_POLL_INTERVAL_S
         )
 
@@ -195,18 +195,20 @@ def is_server_frozen(directory: Path) -> bool:
     policy, and on a busy machine all processes may be waiting for a CPU.
     """
     try:
-        pages = _open_health_sources(directory)
+        sources = _open_health_sources(directory)
     except (ShmError, OSError):
         return False
-    now_ms, supervisor = monotonic_ms(), pages.process_table.read_row(0)
-    if not _workers_frozen_for_ms(pages, now_ms):
+    now_ms, supervisor = monotonic_ms(), sources.process_table.read_row(0)
+    if not _workers_frozen_for_ms(sources, now_ms):
         return False
     state = _process_state(supervisor.pid)
-    is_alone = (
+    is_supervisor_silent = (
         _has_heartbeat(supervisor)
         and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
     )
-    return state == PROCESS_STATE_STOPPED or (is_alone and state != PROCESS_STATE_RUNNABLE)
+    return state == PROCESS_STATE_STOPPED or (
+        is_supervisor_silent and state != PROCESS_STATE_RUNNABLE
+    )
 
 
 def _process_state(pid: int) -> bytes:
@@ -226,17 +228,17 @@ def is_server_stopping(directory: Path) -> bool:
 
 
 def _open_health_sources(directory: Path) -> HealthSources:
-    def of(name: str) -> Arena:
+    def open_arena(name: str) -> Arena:
         return Arena.open_shared(str(directory / name))
 
     has_cluster = (directory / "cluster.status").exists()
     has_conditions = (directory / "runs.state").exists()
     return HealthSources(
-        ProcessTable.from_arena(of("processes.table")),
-        WorkerTable.from_arena(of("workers.table")),
-        SharedByteString.from_arena(of("storage.state")),
-        SharedByteString.from_arena(of("cluster.status")) if has_cluster else None,
-        NamedSharedIntegers.from_arena(of("runs.state")) if has_conditions else None,
+        ProcessTable.from_arena(open_arena("processes.table")),
+        WorkerTable.from_arena(open_arena("workers.table")),
+        SharedByteString.from_arena(open_arena("storage.state")),
+        SharedByteString.from_arena(open_arena("cluster.status")) if has_cluster else None,
+        NamedSharedIntegers.from_arena(open_arena("runs.state")) if has_conditions else None,
     )
 
 
@@ -247,15 +249,15 @@ def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
     """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
     if sources.worker_table.is_stopping:
         return "the server is stopping"
-    silences = _heartbeat_ages_ms(sources, now_ms)
-    if not silences:
+    heartbeat_ages = _heartbeat_ages_ms(sources, now_ms)
+    if not heartbeat_ages:
         return STARTING_REASON
     if frozen_ms := _workers_frozen_for_ms(sources, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
-    worker_slot, longest = max(silences.items(), key=lambda item: item[1])
-    if longest >= WORKER_HUNG_AFTER_MS:
+    worker_slot, longest_age_ms = max(heartbeat_ages.items(), key=lambda item: item[1])
+    if longest_age_ms >= WORKER_HUNG_AFTER_MS:
         role = sources.process_table.read_row(FIRST_WORKER_ROW + worker_slot).role
-        return f"no heartbeat from {role} for {longest / 1_000:.1f} s"
+        return f"no heartbeat from {role} for {longest_age_ms / 1_000:.1f} s"
     supervisor = sources.process_table.read_row(0)
     if (
         _has_heartbeat(supervisor)
@@ -303,14 +305,14 @@ def _workers_frozen_for_ms(sources: HealthSources, now_ms: int) -> int:
 
 def _heartbeat_ages_ms(sources: HealthSources, now_ms: int) -> dict[int, int]:
     """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
-    worker_table, found = sources.worker_table, {}
+    worker_table, ages = sources.worker_table, {}
     for index in range(MAX_WORKER_SLOTS):
         if worker_table.get_command(index) is not WorkerCommand.SERVE:
             continue
         row = sources.process_table.read_row(FIRST_WORKER_ROW + index)
         if worker_table.phase(index) is WorkerPhase.SERVING and _has_heartbeat(row):
-            found[index] = max(0, now_ms - row.last_heartbeat_at)
-    return found
+            ages[index] = max(0, now_ms - row.last_heartbeat_at)
+    return ages
 
 
 def _has_heartbeat(row: ProcessRow) -> bool:
@@ -361,10 +363,14 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
         if not peer["next_hop"] and (
             last_heard_ms is None or last_heard_ms < PEER_LEFT_HEARTBEAT_AGE_SENTINEL_MS
         ):
-            since = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
-            ours = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
-            twice = f", and {ours} may be active on both nodes (split brain)" if ours else ""
-            return f"node {peer['node_id']} is unreachable{since}{twice}"
+            duration = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
+            active_tags = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
+            split_brain_note = (
+                f", and {active_tags} may be active on both nodes (split brain)"
+                if active_tags
+                else ""
+            )
+            return f"node {peer['node_id']} is unreachable{duration}{split_brain_note}"
     return ""
 
 
@@ -375,5 +381,5 @@ def _has_process(sources: HealthSources, role: str) -> bool:
 
 
 def _read_json_page(page: SharedByteString) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(page.read() or b"{}")
-    return found
+    content: dict[str, Any] = json.loads(page.read() or b"{}")
+    return content

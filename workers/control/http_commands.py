@@ -74,16 +74,16 @@ class HttpCommandEndpoint(HttpEndpoint):
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         address: Endpoint,
         run: RpcHandler,
         commands: CommandRegistry,
         forks: ForkRunner,
     ) -> None:
-        super().__init__(address, child.log)
-        self._child = child
+        super().__init__(address, process_context.log)
+        self._process_context = process_context
         self._handle_rpc, self._commands, self._fork_runner = run, commands, forks
-        settings = child.config.control
+        settings = process_context.config.control
         self._expected_authorization = b""
         if settings.password:
             credentials = f"{settings.username}:{settings.password}".encode()
@@ -110,10 +110,10 @@ class HttpCommandEndpoint(HttpEndpoint):
 
     def _check_browser_request(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
-        check_host_header(host, own_host_names(self._child.config))
+        check_host_header(host, own_host_names(self._process_context.config))
         if method in READ_METHODS:
             return
-        changes = self._child.config.control.changes
+        changes = self._process_context.config.control.changes
         if method != b"POST" or not changes:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="GET")
         if not host or headers.get(b"origin", b"").partition(b"://")[2] != host:
@@ -140,31 +140,33 @@ class HttpCommandEndpoint(HttpEndpoint):
                 raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
         if not body.strip():
             raise HttpRejection(HTTPStatus.BAD_REQUEST)
-        if answer := await self._handle_rpc(body):
-            return HttpResponse(HTTPStatus.OK, answer, JSON_CONTENT_TYPE)
+        if response := await self._handle_rpc(body):
+            return HttpResponse(HTTPStatus.OK, response, JSON_CONTENT_TYPE)
         return HttpResponse(HTTPStatus.ACCEPTED, b"")
 
     async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpResponse:
-        commands, ask = self._commands, self._fork_runner.run_in_fork
+        commands, run_in_fork = self._commands, self._fork_runner.run_in_fork
         if is_post:
-            outcome = bytes(await ask(partial(run_button_action, commands, fields)))
+            outcome = bytes(await run_in_fork(partial(run_button_action, commands, fields)))
             if not outcome.startswith(STATUS_PAGE_PATH):
                 raise HttpRejection(HTTPStatus.CONFLICT, outcome.decode())
             return HttpResponse(
                 HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),)
             )
-        health = current_health(get_health_sources(self._child.tables))
+        health = current_health(get_health_sources(self._process_context.tables))
 
-        def rendered() -> bytes:
-            return StatusPage(self._child, commands, health).render(fields)
+        def render() -> bytes:
+            return StatusPage(self._process_context, commands, health).render(fields)
 
-        return HttpResponse(HTTPStatus.OK, await ask(rendered), HTML_CONTENT_TYPE, SECURITY_HEADERS)
+        return HttpResponse(
+            HTTPStatus.OK, await run_in_fork(render), HTML_CONTENT_TYPE, SECURITY_HEADERS
+        )
 
 
 def _basic_auth_username(authorization: bytes) -> str:
     """Return the username from a Basic Authorization header, or "" if it is malformed."""
     try:
-        plain = base64.b64decode(authorization.partition(b" ")[2])
+        decoded = base64.b64decode(authorization.partition(b" ")[2])
     except ValueError:
         return ""
-    return plain.partition(b":")[0].decode("utf-8", "replace")
+    return decoded.partition(b":")[0].decode("utf-8", "replace")

@@ -54,18 +54,18 @@ async def _keep_listening(
     `log_messages` holds the log messages for success and failure. A failure is not fatal, because
     the same process also serves `sipherd ctl`.
     """
-    served, not_served = log_messages
+    success_message, failure_message = log_messages
     last_error, listener = "", None
     while True:
         try:
             if listener is None:
                 listener = _listen(address)
-                log.info(served, address=str(address))
+                log.info(success_message, address=str(address))
             connections.listen(listener)
         except (OSError, MemoryError) as error:
             reason = getattr(error, "strerror", None) or repr(error)
             if last_error != (last_error := reason):
-                log.error(not_served, address=str(address), reason=last_error)
+                log.error(failure_message, address=str(address), reason=last_error)
         await asyncio.sleep(BIND_RETRY_DELAY_S if listener is None else ACCEPT_RETRY_DELAY_S)
 
 
@@ -181,24 +181,26 @@ class HttpEndpoint(ABC):
                 self._throttle_and_check(request, stream)
                 body = await _read_body(stream, http)
             self.connections.mark_recently_used(stream)
-            answer = await self.respond(request, body)
+            response = await self.respond(request, body)
         except HttpRejection as error:
-            answer = error.response if request is None else self.rejection_response(request, error)
+            response = (
+                error.response if request is None else self.rejection_response(request, error)
+            )
             if isinstance(error, HttpWrongPassword):
                 await self._delay_failed_auth(stream, error.user)
         except h11.RemoteProtocolError as error:
-            answer = HttpResponse(HTTPStatus(error.error_status_hint), f"{error}\n".encode())
+            response = HttpResponse(HTTPStatus(error.error_status_hint), f"{error}\n".encode())
         async with asyncio.timeout(self.response_timeout_s):
-            for part in _serialize_response(http, answer, has_body):
+            for part in _serialize_response(http, response, has_body):
                 await stream.send(part)
-        if answer.must_discard_request_body and http.their_state is h11.SEND_BODY:
+        if response.must_discard_request_body and http.their_state is h11.SEND_BODY:
             await _discard_rest_of_request(stream)
 
     def _throttle_and_check(self, request: h11.Request, stream: BufferedSocketStream) -> None:
         """Validate a request, replying 429 to a source with too many recent wrong passwords."""
-        is_login = any(name == b"authorization" for name, _ in request.headers)
+        has_credentials = any(name == b"authorization" for name, _ in request.headers)
         if (
-            is_login
+            has_credentials
             and self._auth_delays_by_source[_source_address_key(stream)]
             >= MAX_AUTH_DELAYS_PER_SOURCE
         ):
@@ -248,15 +250,15 @@ async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h
         # not HTTP (TLS, for example), so no line end may ever arrive
         if head and head[0] <= ord(" "):
             raise HttpRejection(HTTPStatus.BAD_REQUEST)
-        piece = await stream.read()
-        if not piece:
+        chunk = await stream.read()
+        if not chunk:
             raise ConnectionResetError
-        head += piece
+        head += chunk
     if end is None or end.end() > MAX_HEADER_BYTES:
         raise HttpRejection(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
     if not HOST_HEADER_PATTERN.search(head, 0, end.end()):
-        at = head.index(b"\n") + 1
-        head[at:at] = b"Host:\r\n"
+        line_end = head.index(b"\n") + 1
+        head[line_end:line_end] = b"Host:\r\n"
     http.receive_data(bytes(head))
     request = http.next_event()
     if not isinstance(request, h11.Request) or not request.http_version.startswith(b"1."):
@@ -265,19 +267,21 @@ async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h
 
 
 async def _read_body(stream: BufferedSocketStream, http: h11.Connection) -> bytes:
-    body, pieces = bytearray(), 0
+    body, chunk_count = bytearray(), 0
     while not isinstance(event := http.next_event(), h11.EndOfMessage):
         if isinstance(event, h11.Data):
             body += event.data
-            pieces += 1
-            if len(body) > MAX_BODY_BYTES or pieces > MAX_BODY_CHUNKS:
+            chunk_count += 1
+            if len(body) > MAX_BODY_BYTES or chunk_count > MAX_BODY_CHUNKS:
                 raise HttpRejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            if pieces % BODY_CHUNKS_PER_LOOP_YIELD == 0:
+            if chunk_count % BODY_CHUNKS_PER_LOOP_YIELD == 0:
                 await asyncio.sleep(0)  # let other connections run
         elif event is h11.NEED_DATA:
             if http.they_are_waiting_for_100_continue:
-                going_on = h11.InformationalResponse(status_code=STATUS_CONTINUE, headers=[])
-                await stream.send(http.send(going_on) or b"")
+                continue_response = h11.InformationalResponse(
+                    status_code=STATUS_CONTINUE, headers=[]
+                )
+                await stream.send(http.send(continue_response) or b"")
             http.receive_data(await stream.read())
         else:
             raise ConnectionResetError

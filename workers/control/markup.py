@@ -67,8 +67,8 @@ FAILURE_STATUS_FIRST_DIGITS: Final = b"456"  # first digits of failure status co
 
 def escape_html(value: object) -> str:
     """Escape a value for HTML, writing control and bidi characters as escape codes."""
-    plain = (c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(value))
-    return html.escape("".join(plain))
+    characters = (c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(value))
+    return html.escape("".join(characters))
 
 
 def render_search_link(query: str, label: str = "") -> str:
@@ -114,19 +114,19 @@ def render_table(
     """Render a titled table of HTML cells, or "" if there are no rows."""
     if not rows:
         return ""
-    head = "".join(f"<th scope=col>{name}" for name in column_names)
+    header_cells = "".join(f"<th scope=col>{name}" for name in column_names)
     body = "".join(f"<tr>{''.join(f'<td>{cell}' for cell in row)}" for row in rows)
     return (
         f"<h2>{title}</h2><div class=wide><table class={css_class}>"
-        f"<thead><tr>{head}</thead><tbody>{body}</table></div>"
+        f"<thead><tr>{header_cells}</thead><tbody>{body}</table></div>"
     )
 
 
 def render_events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
     """Render a table of events given as (time, description, is_failure), or "" if empty."""
     body = "".join(
-        f"<tr{' class=bad' * is_bad}><td>{time}<td>{description}"
-        for time, description, is_bad in rows
+        f"<tr{' class=bad' * is_failure}><td>{time}<td>{description}"
+        for time, description, is_failure in rows
     )
     if not body:
         return ""
@@ -135,44 +135,44 @@ def render_events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
 
 def render_button_form(label: str, method: str = "post", **fields: str) -> str:
     """Render a form with hidden fields and a single button."""
-    hidden = "".join(
+    inputs = "".join(
         f'<input type=hidden name={name} value="{html.escape(value)}">'
         for name, value in fields.items()
     )
-    return f"<form method={method} action=/>{hidden}<button>{escape_html(label)}</button></form>"
+    return f"<form method={method} action=/>{inputs}<button>{escape_html(label)}</button></form>"
 
 
 def render_charts(samples: Sequence[MetricSample], now: int) -> str:
     """Render the metric samples of the last 24 hours as small HTML charts with summary captions."""
-    fresh = [item for item in samples if now - DAY_S <= item[0] <= now]
-    if not fresh:
+    recent = [item for item in samples if now - DAY_S <= item[0] <= now]
+    if not recent:
         return ""
-    drawn = []
-    for name, at, kind in CHART_SERIES:
-        values = [item[at] for item in fresh]
+    charts = []
+    for name, column, kind in CHART_SERIES:
+        values = [item[column] for item in recent]
         maximum, last = max(values), values[-1]
         number, caption = (sum(values), "in 24 hours") if kind else (last, f"now, peak {maximum:,}")
         caption = f"<figcaption>{name} <b>{number:,}</b> {caption}</figcaption>"
-        path = render_svg_path([(item[0] - now + DAY_S, item[at]) for item in fresh], maximum)
-        drawn.append(
+        path = render_svg_path([(item[0] - now + DAY_S, item[column]) for item in recent], maximum)
+        charts.append(
             f"<figure>{caption}<svg{kind} viewBox='0 0 {CHART_WIDTH} "
             f"{CHART_HEIGHT}' preserveAspectRatio=none "
             f"aria-hidden=true><path d='{path}' fill=none stroke=currentColor stroke-width=1.5 "
             "vector-effect=non-scaling-stroke /></svg></figure>"
         )
-    return f"<div class=curves>{''.join(drawn)}</div>"
+    return f"<div class=curves>{''.join(charts)}</div>"
 
 
 def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     """Return an SVG path through (second, value) points, with gaps for missing samples."""
-    steps, before = [], -DAY_S
+    steps, previous_second = [], -DAY_S
     for second, value in points:
         x = second * CHART_WIDTH / DAY_S
         y = CHART_HEIGHT - 1 - value * (CHART_HEIGHT - 3) / max(maximum, 1)
-        if second - before > MAX_CHART_SAMPLE_GAP_S:
+        if second - previous_second > MAX_CHART_SAMPLE_GAP_S:
             steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
         steps.append(f"L{x:.1f} {y:.1f}")
-        before = second
+        previous_second = second
     return "".join(steps)
 
 
@@ -180,39 +180,44 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
     """Render a call's SIP messages as a ladder diagram, or "" if there are none."""
     if not messages:
         return ""
-    sides = list(
+    addresses = list(
         dict.fromkeys(
-            side for message in messages for side in (message.source, message.destination)
+            address for message in messages for address in (message.source, message.destination)
         )
     )
-    head = "".join(
-        f"<th scope=col colspan=2>{escape_html(decode_for_json(side))}" for side in sides
+    header_cells = "".join(
+        f"<th scope=col colspan=2>{escape_html(decode_for_json(address))}" for address in addresses
     )
     rows = "".join(
-        _render_ladder_row(message, sides, messages[0].timestamp_us) for message in messages
+        _render_ladder_row(message, addresses, messages[0].timestamp_us) for message in messages
     )
     return (
         "<h2>Messages</h2><div class=wide><table class=ladder>"
-        f"<thead><tr><th>{head}</thead><tbody>{rows}</table></div>"
+        f"<thead><tr><th>{header_cells}</thead><tbody>{rows}</table></div>"
     )
 
 
 def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], start_us: int) -> str:
     """Render one message of a ladder diagram as an arrow between two columns."""
-    source, to = column_addresses.index(message.source), column_addresses.index(message.destination)
-    left, right = min(source, to), max(source, to)
+    source, destination = (
+        column_addresses.index(message.source),
+        column_addresses.index(message.destination),
+    )
+    left, right = min(source, destination), max(source, destination)
     line = message.data.partition(b"\r\n")[0]
     is_response = line.startswith(b"SIP/2.0 ")
     label = line[8:] if is_response else line.partition(b" ")[0]
-    arrow = f"{decode_for_json(label)} →" if source <= to else f"← {decode_for_json(label)}"
+    arrow = (
+        f"{decode_for_json(label)} →" if source <= destination else f"← {decode_for_json(label)}"
+    )
     kind = " bad" if is_response and line[8:9] in FAILURE_STATUS_FIRST_DIGITS else ""
     raw = "\n".join(escape_html(item) for item in decode_for_json(message.data).splitlines())
-    before = f"<td colspan={2 * left + 1}>"
-    after = f"<td colspan={2 * (len(column_addresses) - right) - 1}>"
+    left_padding = f"<td colspan={2 * left + 1}>"
+    right_padding = f"<td colspan={2 * (len(column_addresses) - right) - 1}>"
     return (
-        f"<tr><td>{format_message_time(message.timestamp_us, start_us)}{before}"
+        f"<tr><td>{format_message_time(message.timestamp_us, start_us)}{left_padding}"
         f"<td class='way{kind}' colspan={max(1, 2 * (right - left))}>"
-        f"<details><summary>{escape_html(arrow)}</summary><pre>{raw}</pre></details>{after}"
+        f"<details><summary>{escape_html(arrow)}</summary><pre>{raw}</pre></details>{right_padding}"
     )
 
 

@@ -148,16 +148,16 @@ GATEWAY_COUNTER_DEFINITIONS: Final = {
 class GatewayMetricsCollector:
     """A collector of per-gateway metrics from the shared gateway state table."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
-        self._state_table = child.tables.gateways
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._state_table = process_context.tables.gateways
         self._gateway_definitions = GatewayDefinitionSource(
-            child.config.node.runtime_dir, child.tables.gateways
+            process_context.config.node.runtime_dir, process_context.tables.gateways
         )
 
     def collect(self) -> Iterator[Metric]:
         """Yield the gateway metric families, each with one sample per gateway."""
-        self._gateway_definitions.reload_if_changed(self._child.config.gateways)
+        self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
         rows = {
             entry.name: row
             for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets)
@@ -174,7 +174,7 @@ class GatewayMetricsCollector:
             "Concurrent calls on the gateway, across all nodes.",
             labels=["gateway"],
         )
-        profiles = self._child.tables.profiles
+        profiles = self._process_context.tables.profiles
         for name in rows:
             key = GATEWAY_CALLS_PROFILE + b"\0" + name.encode()
             calls.add_metric(
@@ -182,8 +182,10 @@ class GatewayMetricsCollector:
             )
         yield calls
         yield self._call_limit_metric(rows)
-        for title, (count, about) in GATEWAY_COUNTER_DEFINITIONS.items():
-            family = CounterMetricFamily(f"sipherd_gateway_{title}", about, labels=["gateway"])
+        for metric_name, (count, help_text) in GATEWAY_COUNTER_DEFINITIONS.items():
+            family = CounterMetricFamily(
+                f"sipherd_gateway_{metric_name}", help_text, labels=["gateway"]
+            )
             for name, row in rows.items():
                 family.add_metric([name], self._state_table.read_counter(row, count))
             yield family
@@ -211,8 +213,8 @@ class GatewayMetricsCollector:
         )
         for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
             if entry.calls and entry.name in rows:
-                resized = self._state_table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE_FIELD)
-                family.add_metric([entry.name], resized - 1 if resized else entry.calls)
+                override = self._state_table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE_FIELD)
+                family.add_metric([entry.name], override - 1 if override else entry.calls)
         return family
 
     def _post_dial_delay_metric(self, rows: dict[str, int]) -> Metric:
@@ -237,8 +239,8 @@ class GatewayMetricsCollector:
         for name, row in rows.items():
             for code, count in sorted(self._state_table.failures_by_code(row).items()):
                 family.add_metric([name, str(code)], count)
-            if others := self._state_table.read_counter(row, OTHER_STATUS_FAILURES_COUNTER):
-                family.add_metric([name, "other"], others)
+            if other_failures := self._state_table.read_counter(row, OTHER_STATUS_FAILURES_COUNTER):
+                family.add_metric([name, "other"], other_failures)
         return family
 
 
@@ -277,26 +279,26 @@ def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
 
 def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield histograms of queue delay and of total message processing time."""
-    waited = HistogramMetricFamily(
+    queue_delay = HistogramMetricFamily(
         "sipherd_queue_delay_seconds",
         "Time from the kernel receiving a message to a worker reading it.",
     )
-    waited.add_metric([], *_read_histogram(process_table, measures.QUEUE_TIME_COLUMN))
-    yield waited
-    taken = HistogramMetricFamily(
+    queue_delay.add_metric([], *_read_histogram(process_table, measures.QUEUE_TIME_COLUMN))
+    yield queue_delay
+    processing_time = HistogramMetricFamily(
         "sipherd_message_seconds",
         "Time from the kernel receiving a message to the worker sending the resulting messages.",
         labels=["kind"],
     )
     for class_index, kind in enumerate(measures.HISTOGRAM_MESSAGE_CLASSES):
-        taken.add_metric(
+        processing_time.add_metric(
             [kind],
             *_read_histogram(
                 process_table,
                 measures.PROCESSING_TIME_COLUMN + class_index * measures.COLUMNS_PER_HISTOGRAM,
             ),
         )
-    yield taken
+    yield processing_time
 
 
 def _read_histogram(
@@ -305,7 +307,7 @@ def _read_histogram(
     """Return a histogram's cumulative buckets and sum in prometheus_client's format."""
     buckets: list[tuple[str, float]] = []
     total = 0
-    for step, end in enumerate(
+    for bucket, upper_bound in enumerate(
         (
             *(
                 bound_us / MICROSECONDS_PER_SECOND
@@ -314,8 +316,8 @@ def _read_histogram(
             "+Inf",
         )
     ):
-        total += process_table.counter_total(first_counter + step)
-        buckets.append((str(end), total))
+        total += process_table.counter_total(first_counter + bucket)
+        buckets.append((str(upper_bound), total))
     return buckets, process_table.counter_total(
         first_counter + measures.HISTOGRAM_BUCKET_COUNT
     ) / MICROSECONDS_PER_SECOND
@@ -363,10 +365,10 @@ def to_prometheus_name(statistic: str) -> str:
 class NodePrometheusCollector(Collector):
     """The Prometheus collector for all of this node's metrics."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
-        self._statistics = NodeStatistics(child)
-        self._gateway_collector = GatewayMetricsCollector(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._statistics = NodeStatistics(process_context)
+        self._gateway_collector = GatewayMetricsCollector(process_context)
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
@@ -377,9 +379,9 @@ class NodePrometheusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Read and yield all metric families."""
         yield from self._statistic_metrics()
-        yield from _message_counters(self._child.tables.process_table)
-        yield from _latency_histograms(self._child.tables.process_table)
-        yield collect_kernel_drops(self._child.config.listen.udp)
+        yield from _message_counters(self._process_context.tables.process_table)
+        yield from _latency_histograms(self._process_context.tables.process_table)
+        yield collect_kernel_drops(self._process_context.config.listen.udp)
         yield from self._health_metrics()
         yield from self._process_metrics()
         yield from self._worker_metrics()
@@ -387,8 +389,8 @@ class NodePrometheusCollector(Collector):
         yield from self._gateway_collector.collect()
         yield from self._database_metrics()
         yield from self._cluster_metrics()
-        build = {"version": VERSION, "python": platform.python_version()}
-        yield _build_gauge("build_info", "Versions of sipherd and Python.", [(build, 1)])
+        build_info = {"version": VERSION, "python": platform.python_version()}
+        yield _build_gauge("build_info", "Versions of sipherd and Python.", [(build_info, 1)])
 
     def describe(self) -> Iterable[Metric]:
         """Return no metric descriptions to prometheus_client, which calls this on registration.
@@ -400,12 +402,12 @@ class NodePrometheusCollector(Collector):
     def _statistic_metrics(self) -> Iterator[Metric]:
         for name, value in self._statistics.read_node_wide_values().items():
             family = CounterMetricFamily if is_monotonic_counter(name) else GaugeMetricFamily
-            about = statistic_descriptions().get(name, f"The statistic {name}.")
-            yield family(to_prometheus_name(name), about, value=value)
+            help_text = statistic_descriptions().get(name, f"The statistic {name}.")
+            yield family(to_prometheus_name(name), help_text, value=value)
 
     def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
-        health = current_health(get_health_sources(self._child.tables))
+        health = current_health(get_health_sources(self._process_context.tables))
         yield _build_gauge(
             "serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)]
         )
@@ -420,17 +422,18 @@ class NodePrometheusCollector(Collector):
             "1 if this node is leaving its traffic to a healthier peer.",
             [({}, health.status is HealthStatus.HANDING_OVER)],
         )
-        synced = health.status is HealthStatus.SERVING
+        is_synced = health.status is HealthStatus.SERVING
         yield _build_gauge(
             "synchronised",
             "1 if this node is serving, unimpaired and synchronised with its databases and peers.",
-            [({}, synced)],
+            [({}, is_synced)],
         )
 
     def _process_metrics(self) -> Iterator[Metric]:
-        board = self._child.config_reload_state
+        reload_state = self._process_context.config_reload_state
         rows = [
-            ({"process": row.role}, row) for row in self._child.tables.process_table.occupied_rows()
+            ({"process": row.role}, row)
+            for row in self._process_context.tables.process_table.occupied_rows()
         ]
         yield _build_gauge(
             "process_starts",
@@ -452,9 +455,9 @@ class NodePrometheusCollector(Collector):
         yield _build_gauge(
             "process_edition",
             "Configuration revision that the process is using.",
-            [(label, board.get_active_revision(row.row)) for label, row in rows],
+            [(label, reload_state.get_active_revision(row.row)) for label, row in rows],
         )
-        committed_revision_number = board.committed_revision_number
+        committed_revision_number = reload_state.committed_revision_number
         yield _build_gauge(
             "configuration_edition",
             "Current configuration revision.",
@@ -467,12 +470,12 @@ class NodePrometheusCollector(Collector):
         Both are labelled by worker generation, which distinguishes old workers from their
         replacements.
         """
-        worker_table = self._child.tables.worker_table
+        worker_table = self._process_context.tables.worker_table
         generations = Counter(worker_table.generation(slot) for slot in worker_table.active_slots())
         calls = Counter(dict.fromkeys(generations, 0))
         for slot in worker_table.active_slots():
             calls[worker_table.generation(slot)] += worker_table.active_calls(slot)
-        for name, description, found in (
+        for name, description, counts in (
             ("workers", "Active workers, by generation.", generations),
             (
                 "draining_calls",
@@ -483,43 +486,43 @@ class NodePrometheusCollector(Collector):
             yield _build_gauge(
                 name,
                 description,
-                [({"generation": str(item)}, value) for item, value in found.items()],
+                [({"generation": str(item)}, value) for item, value in counts.items()],
             )
 
     def _profile_metrics(self) -> Iterator[Metric]:
-        table, settings = self._child.tables.profiles, self._child.config.dialog
+        table, settings = self._process_context.tables.profiles, self._process_context.config.dialog
         if table is None:
             return
         sizes = {name.encode(): 0 for name in (*settings.profiles, *settings.profiles_no_value)}
         # a single scan covers all profiles
-        for key, own, others in table.counts_by_prefix(b"", int(time.time())):
+        for key, local_count, peer_count in table.counts_by_prefix(b"", int(time.time())):
             name = key.partition(b"\0")[0]
-            sizes[name] = sizes.get(name, 0) + own + others
+            sizes[name] = sizes.get(name, 0) + local_count + peer_count
         samples = [({"profile": name.decode()}, size) for name, size in sizes.items()]
         yield _build_gauge("profile_dialogs", "Dialogs in the profile, across all values.", samples)
 
     def _database_metrics(self) -> Iterator[Metric]:
-        text = self._child.tables.storage_status.read()
-        if not self._child.config.needs_storage_process or not text:
+        text = self._process_context.tables.storage_status.read()
+        if not self._process_context.config.needs_storage_process or not text:
             return
         rows = [({"database": row["url"]}, row) for row in orjson.loads(text)["databases"]]
         yield from _build_gauge_families("database", DATABASE_METRICS, rows)
 
     def _cluster_metrics(self) -> Iterator[Metric]:
-        page = self._child.tables.cluster_status
+        page = self._process_context.tables.cluster_status
         text = page.read() if page is not None else b""
         if not text:
             return
-        known = orjson.loads(text)
-        age = max(0.0, time.time() - known["at"] / 1_000)
+        status = orjson.loads(text)
+        age_s = max(0.0, time.time() - status["at"] / 1_000)
         yield _build_gauge(
             "cluster_report_age_seconds",
             "Time since the clusterer process last updated its status.",
-            [({}, age)],
+            [({}, age_s)],
         )
         rows = [
             ({"cluster": str(item["status"]["cluster_id"])}, item["status"])
-            for item in known["clusters"]
+            for item in status["clusters"]
         ]
         yield from _build_gauge_families("cluster", CLUSTER_METRICS, rows)
         peers = [
@@ -584,16 +587,16 @@ class MetricsEndpoint(HttpEndpoint):
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         address: Endpoint,
         forks: ForkRunner,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        super().__init__(address, child.log)
-        self._child = child
+        super().__init__(address, process_context.log)
+        self._process_context = process_context
         self._run_in_fork = forks.run_in_fork
-        self._collector = NodePrometheusCollector(child)
-        self._health_sources = get_health_sources(child.tables)
+        self._collector = NodePrometheusCollector(process_context)
+        self._health_sources = get_health_sources(process_context.tables)
         self._clock = clock
         self._cached_metrics = b""
         self._rendered_at = float("-inf")
@@ -606,7 +609,7 @@ class MetricsEndpoint(HttpEndpoint):
             )
         if request_path(request) == METRICS_PATH:
             host = dict(request.headers).get(b"host", b"")
-            check_host_header(host, own_host_names(self._child.config))
+            check_host_header(host, own_host_names(self._process_context.config))
 
     async def handle_request(
         self, path: bytes, body: bytes = b"", method: bytes = b"GET"

@@ -31,5 +31,7 @@ def matches_phone_number(name: bytes, digits: str) -> bool:
     user = normalize_search_name(name)
     if not user.isdigit():
         return False
-    own = user.decode().lstrip("0")
-    return own.endswith(digits) or (len(own) >= MIN_SUFFIX_DIGITS and digits.endswith(own))
+    user_digits = user.decode().lstrip("0")
+    return user_digits.endswith(digits) or (
+        len(user_digits) >= MIN_SUFFIX_DIGITS and digits.endswith(user_digits)
+    )

@@ -47,69 +47,71 @@ INVALID_REQUEST: Final = -32_600
 INTERNAL_ERROR: Final = -32_603
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run the control process until it is told to stop, and return the exit status."""
-    asyncio.run(_serve(child))
+    asyncio.run(_serve(process_context))
     return 0
 
 
-async def _serve(child: ChildProcessContext) -> None:
-    stop = asyncio.Event()
+async def _serve(process_context: ChildProcessContext) -> None:
+    stop_event = asyncio.Event()
     loop = asyncio.get_running_loop()
-    endpoint = JsonRpcServer(child)
+    endpoint = JsonRpcServer(process_context)
     loop.set_exception_handler(endpoint.on_callback_error)
-    loop.add_reader(child.stop_fd, stop.set)
-    loop.add_reader(child.supervisor_liveness_fd, stop.set)
-    with _listen(child.config.node.runtime_dir) as listener:
-        serving = _serve_http(child, endpoint)
-        bell = EventfdWakeupListener(child.wakeup_fd)
+    loop.add_reader(process_context.stop_fd, stop_event.set)
+    loop.add_reader(process_context.supervisor_liveness_fd, stop_event.set)
+    with _listen(process_context.config.node.runtime_dir) as listener:
+        http_servers = _serve_http(process_context, endpoint)
+        wakeup_listener = EventfdWakeupListener(process_context.wakeup_fd)
 
-        def look() -> None:
+        def on_wakeup() -> None:
             """Handle a wake-up, which may signal a new configuration revision."""
-            bell.clear_wakeup()
-            child.heartbeat()
+            wakeup_listener.clear_wakeup()
+            process_context.heartbeat()
 
-        loop.add_reader(bell.fileno(), look)
-        child.log.debug("control process started")
-        while not stop.is_set():
-            child.heartbeat()
+        loop.add_reader(wakeup_listener.fileno(), on_wakeup)
+        process_context.log.debug("control process started")
+        while not stop_event.is_set():
+            process_context.heartbeat()
             endpoint.connections.listen(listener)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), child.max_sleep_s)
-            for _, task in serving:
+                await asyncio.wait_for(stop_event.wait(), process_context.max_sleep_s)
+            for _, task in http_servers:
                 if task.done():
                     task.result()  # re-raise, so that the restarted process listens again
         # From here on only connections that `LimitedConnectionServer.shutdown_gracefully` accepts
         # are served; `sipherd ctl` retries.
-        child.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
-        for _, task in serving:
+        process_context.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
+        for _, task in http_servers:
             task.cancel()
-        ending = [endpoint.connections, *(http.connections for http, _ in serving)]
-        await asyncio.gather(*(item.shutdown_gracefully(SHUTDOWN_GRACE_S) for item in ending))
+        connection_servers = [endpoint.connections, *(http.connections for http, _ in http_servers)]
+        await asyncio.gather(
+            *(item.shutdown_gracefully(SHUTDOWN_GRACE_S) for item in connection_servers)
+        )
 
 
 def _serve_http(
-    child: ChildProcessContext, endpoint: JsonRpcServer
+    process_context: ChildProcessContext, endpoint: JsonRpcServer
 ) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
     """Start the configured HTTP endpoints for metrics and management commands."""
     http_endpoints: list[HttpEndpoint] = []
-    metrics, commands = child.config.metrics.listen, child.config.control.http
+    metrics, commands = process_context.config.metrics.listen, process_context.config.control.http
     if metrics is not None:
         # import prometheus-client and h11 only if they are needed
         from workers.control.metrics import MetricsEndpoint
 
-        http_endpoints.append(MetricsEndpoint(child, metrics, endpoint.fork_runner))
+        http_endpoints.append(MetricsEndpoint(process_context, metrics, endpoint.fork_runner))
     if commands is not None:
         from workers.control.http_commands import HttpCommandEndpoint
 
         kind = HttpCommandEndpoint
-        if child.config.control.api_token:
+        if process_context.config.control.api_token:
             from workers.control.api.endpoint import ApiEndpoint  # imports SQLAlchemy
 
             kind = ApiEndpoint
         http_endpoints.append(
             kind(
-                child,
+                process_context,
                 commands,
                 endpoint.handle_request_line,
                 endpoint.commands,
@@ -130,11 +132,11 @@ def _listen(directory: Path) -> socket.socket:
     try:
         directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
         directory.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
-        before = os.umask(0o117)
+        old_umask = os.umask(0o117)
         try:
             listener.bind(f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}")
         finally:
-            os.umask(before)
+            os.umask(old_umask)
         listener.listen(LISTEN_BACKLOG)
     except OSError as error:
         raise SipherdError(f"{directory / CONTROL_SOCKET}: {error.strerror}.") from None
@@ -147,17 +149,17 @@ def _listen(directory: Path) -> socket.socket:
 class JsonRpcServer:
     """The JSON-RPC server that runs management commands for all connections."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
-        self._log = child.log
-        self._counters = child.tables.process_table.counters(child.process_row)
-        self.commands = CommandRegistry(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._log = process_context.log
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self.commands = CommandRegistry(process_context)
         self.connections = LimitedConnectionServer(
-            CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, child.log
+            CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, process_context.log
         )
-        self.fork_runner = ForkRunner(child)
+        self.fork_runner = ForkRunner(process_context)
         self.fork_runner.servers_to_close_in_fork.append(self.connections)
-        child.prepare_reload = lambda _: self.commands.rebuild_groups
+        process_context.prepare_reload = lambda _: self.commands.rebuild_groups
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an exception raised by an event loop callback, and close all client connections.
@@ -181,9 +183,9 @@ class JsonRpcServer:
                 )
                 return
             self.connections.mark_recently_used(stream)
-            if answer := await self.handle_request_line(line):
+            if response := await self.handle_request_line(line):
                 async with asyncio.timeout(CONNECTION_IDLE_TIMEOUT_S):
-                    await stream.send(answer)
+                    await stream.send(response)
 
     async def handle_request_line(self, line: bytes) -> ResponseBody:
         """Return the response to a request line, or b"" for a notification or blank line."""
@@ -246,23 +248,25 @@ class JsonRpcServer:
         """Run one JSON-RPC request and return its response, or b"" for a notification."""
         if not _is_request(request):
             return _encode_line(_error_response(None, INVALID_REQUEST, "Invalid Request"))
-        number = request.get("id")
+        request_id = request.get("id")
         try:
             result = self.commands.call(request["method"], request.get("params", {}))
-            answer = _encode_line({"jsonrpc": "2.0", "result": result, "id": number})
+            response = _encode_line({"jsonrpc": "2.0", "result": result, "id": request_id})
         except CommandError as error:
-            answer = _encode_line(_error_response(number, error.code, str(error), error.advice))
+            response = _encode_line(
+                _error_response(request_id, error.code, str(error), error.advice)
+            )
         except SipherdError as error:
             if isinstance(error, TableFull):
                 self._counters.add(counters.TABLE_FULL)
-            answer = _encode_line(_error_response(number, SERVER_ERROR, str(error)))
+            response = _encode_line(_error_response(request_id, SERVER_ERROR, str(error)))
         except Exception as error:  # noqa: BLE001 - a command's fault is its caller's answer
             self._log.error("command failed", method=request["method"], error=repr(error))
-            answer = _encode_line(
-                _error_response(number, INTERNAL_ERROR, f"Internal error: {error!r}")
+            response = _encode_line(
+                _error_response(request_id, INTERNAL_ERROR, f"Internal error: {error!r}")
             )
-        self._child.change_ring_reader_waker.wake()
-        return answer if "id" in request else b""
+        self._process_context.change_ring_reader_waker.wake()
+        return response if "id" in request else b""
 
 
 def _is_request(request: Any) -> bool:
@@ -283,10 +287,10 @@ def _request_id(line: bytes) -> Any:
     return None
 
 
-def _error_response(request_id: Any, code: int, text: str, advice: str = "") -> dict[str, Any]:
+def _error_response(request_id: Any, code: int, text: str, hint: str = "") -> dict[str, Any]:
     error: dict[str, Any] = {"code": code, "message": text}
-    if advice:
-        error["data"] = advice
+    if hint:
+        error["data"] = hint
     return {"jsonrpc": "2.0", "error": error, "id": request_id}
 
 

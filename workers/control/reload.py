@@ -29,7 +29,7 @@ def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> Reloa
         if not pid:
             raise ServerNotRunning(f"no server is running in {directory}")
         page = SharedByteString.from_arena(Arena.open_shared(str(directory / RELOAD_STATE_FILE)))
-        before = ReloadOutcome.read(page)
+        previous = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:
         raise ControlAccessDenied(
@@ -40,11 +40,11 @@ def reload_server(directory: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> Reloa
             f"the running server is too old to report reload results: use `kill -HUP {pid}` and "
             "check its log"
         ) from None
-    until = time.monotonic() + timeout_s
-    while (outcome := ReloadOutcome.read(page)).ended <= before.begun:
+    deadline = time.monotonic() + timeout_s
+    while (outcome := ReloadOutcome.read(page)).ended <= previous.begun:
         if not is_runtime_dir_in_use(directory):
             raise ServerNotRunning("the server has exited")
-        if time.monotonic() >= until:
+        if time.monotonic() >= deadline:
             raise ServerNotResponding(
                 f"the server has not responded for {timeout_s:.0f} s: check its log"
             )

@@ -72,25 +72,27 @@ def statistic_descriptions() -> dict[str, str]:
 def _counter_descriptions() -> Iterator[tuple[str, str]]:
     """Yield each counter's name and docstring, parsed from the counters module's source."""
     body = ast.parse(inspect.getsource(counters)).body
-    for node, below in zip(body, [*body[1:], None], strict=True):
+    for node, next_node in zip(body, [*body[1:], None], strict=True):
         if isinstance(node, ast.AnnAssign) and isinstance(node.value, ast.Call):
             call = node.value
             if ast.unparse(call.func) == "counter":
-                text = ast.literal_eval(below.value) if isinstance(below, ast.Expr) else ""
+                text = ast.literal_eval(next_node.value) if isinstance(next_node, ast.Expr) else ""
                 yield ast.literal_eval(call.args[0]), " ".join(text.split())
 
 
 class NodeStatistics:
     """Reads, lists and resets the node's statistics."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
-        self._process_table = child.tables.process_table
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._process_table = process_context.tables.process_table
 
     def select_values(self, selectors: list[str]) -> dict[str, int]:
         """Return the statistics that match `selectors`: "all", "group:", "group:name" or "name"."""
-        every = {**self.read_node_wide_values(), **self._private_memory(selectors)}
-        return {name: value for name, value in every.items() if _matches_selector(name, selectors)}
+        all_values = {**self.read_node_wide_values(), **self._private_memory(selectors)}
+        return {
+            name: value for name, value in all_values.items() if _matches_selector(name, selectors)
+        }
 
     def select_statistic_types(self, selectors: list[str]) -> dict[str, str]:
         """Return "incremental" or "non-incremental" for each matching statistic."""
@@ -101,42 +103,48 @@ class NodeStatistics:
 
     def reset(self, selectors: list[str]) -> bool:
         """Reset the matching counters to zero. Return False if no statistic matches."""
-        found = [
+        columns = [
             column
             for name, column in counters.COLUMN_BY_NAME.items()
             if _matches_selector(name, selectors)
         ]
-        for column in found:
+        for column in columns:
             if column not in counters.GAUGES:
                 self._process_table.reset_counter(column)
         policy_counters = self._policy_counters()
         for name in policy_counters.values():
             if _matches_selector(f"{POLICY_COUNTER_PREFIX}{name}", selectors):
                 policy_counters.reset(name)
-        return bool(found or self.select_values(selectors))
+        return bool(columns or self.select_values(selectors))
 
     def read_node_wide_values(self) -> dict[str, int]:
         """Return all node-wide statistics, which excludes per-process memory."""
-        counted = {
-            name: self._process_table.counter_total(at)
-            for name, at in counters.COLUMN_BY_NAME.items()
+        counter_values = {
+            name: self._process_table.counter_total(column)
+            for name, column in counters.COLUMN_BY_NAME.items()
         }
-        own = {
+        policy_values = {
             f"{POLICY_COUNTER_PREFIX}{name}": value
             for name, value in self._policy_counters().values().items()
         }
-        values = {**counted, **self._computed_statistic_values(), **own}
-        order = list(dict.fromkeys(name.partition(":")[0] for name in values))
-        return dict(sorted(values.items(), key=lambda item: order.index(item[0].partition(":")[0])))
+        values = {**counter_values, **self._computed_statistic_values(), **policy_values}
+        group_order = list(dict.fromkeys(name.partition(":")[0] for name in values))
+        return dict(
+            sorted(values.items(), key=lambda item: group_order.index(item[0].partition(":")[0]))
+        )
 
     def _policy_counters(self) -> PolicyCounters:
         """Return the custom statistics counters that the routing policy increments."""
         return PolicyCounters(
-            self._child.tables.policy_counters, self._child.config.metrics.counters
+            self._process_context.tables.policy_counters,
+            self._process_context.config.metrics.counters,
         )
 
     def _computed_statistic_values(self) -> dict[str, int]:
-        location, registrar = self._child.tables.location, self._child.config.registrar
+        location, registrar = (
+            self._process_context.tables.location,
+            self._process_context.config.registrar,
+        )
         users, contacts = location.count_aors_and_bindings()
         return {
             "core:timestamp": int(time.time()) - self._process_table.read_row(0).started_at,
@@ -164,13 +172,15 @@ class NodeStatistics:
 
         It is the sum of the latency histogram buckets above that threshold.
         """
-        first = measures.HISTOGRAM_BUCKET_BOUNDS_US.index(measures.SLOW_OPERATION_THRESHOLD_US) + 1
+        first_bucket = (
+            measures.HISTOGRAM_BUCKET_BOUNDS_US.index(measures.SLOW_OPERATION_THRESHOLD_US) + 1
+        )
         return sum(
             self._process_table.counter_total(
-                measures.PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + step
+                measures.PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + bucket
             )
             for kind in range(measures.MESSAGE_CLASS_COUNT)
-            for step in range(first, measures.HISTOGRAM_BUCKET_COUNT)
+            for bucket in range(first_bucket, measures.HISTOGRAM_BUCKET_COUNT)
         )
 
     def _private_memory(self, selectors: list[str]) -> dict[str, int]:
@@ -190,9 +200,12 @@ class NodeStatistics:
 
     def _inbox_bytes(self) -> int:
         """Return the total bytes queued in the inboxes of all workers."""
-        child = self._child
-        at_work = child.tables.worker_table.active_slots()
-        return sum(get_worker_inbox(child, worker_index).used_bytes for worker_index in at_work)
+        process_context = self._process_context
+        active_slots = process_context.tables.worker_table.active_slots()
+        return sum(
+            get_worker_inbox(process_context, worker_index).used_bytes
+            for worker_index in active_slots
+        )
 
     def _dialog_gauges(self) -> dict[str, int]:
         """Return the current numbers of dialogs and subscriptions, and the dialog table's capacity.
@@ -200,7 +213,10 @@ class NodeStatistics:
         They are read from the shared tables themselves, so that a process crash cannot leave them
         wrong.
         """
-        table, watchers = self._child.tables.dialogs, self._child.tables.subscriptions
+        table, watchers = (
+            self._process_context.tables.dialogs,
+            self._process_context.tables.subscriptions,
+        )
         if table is None or watchers is None:
             return {}
         early, active = table.count_early_and_active()
@@ -213,16 +229,16 @@ class NodeStatistics:
 
     def _peer_node_counts(self) -> dict[str, int]:
         """Count the peer nodes of all clusters: total, up and down."""
-        page = self._child.tables.cluster_status
+        page = self._process_context.tables.cluster_status
         if page is None:
             return {}
-        known = orjson.loads(page.read() or b'{"clusters": []}')
-        nodes = [node for item in known["clusters"] for node in item["list"]["Nodes"]]
-        up = sum(node["link_state"] == "Up" for node in nodes)
+        status = orjson.loads(page.read() or b'{"clusters": []}')
+        nodes = [node for item in status["clusters"] for node in item["list"]["Nodes"]]
+        up_count = sum(node["link_state"] == "Up" for node in nodes)
         return {
             "clusterer:clusterer_nodes": len(nodes),
-            "clusterer:clusterer_nodes_up": up,
-            "clusterer:clusterer_nodes_down": len(nodes) - up,
+            "clusterer:clusterer_nodes_up": up_count,
+            "clusterer:clusterer_nodes_down": len(nodes) - up_count,
         }
 
 
@@ -254,12 +270,12 @@ def read_private_memory_stats(pid: int) -> dict[str, int]:
     if "VmData" not in sizes:  # a zombie keeps its PID until the supervisor reaps it
         return {}
     try:
-        bound, _ = resource.prlimit(pid, resource.RLIMIT_DATA)
+        limit, _ = resource.prlimit(pid, resource.RLIMIT_DATA)
     except OSError:
         return {}
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    if bound != resource.RLIM_INFINITY:
-        total = min(bound, total)
+    if limit != resource.RLIM_INFINITY:
+        total = min(limit, total)
     reserved = sizes["VmData"]
     return {
         "total_size": total,

@@ -73,14 +73,17 @@ class StatusPage:
     """Renders the HTML status page for one HTTP request, from the server's current state."""
 
     def __init__(
-        self, child: ChildProcessContext, commands: CommandRegistry, health: HealthCheckResult
+        self,
+        process_context: ChildProcessContext,
+        commands: CommandRegistry,
+        health: HealthCheckResult,
     ) -> None:
-        self._child = child
+        self._process_context = process_context
         self._commands = commands
         self._health = health
         # whether action buttons are shown
-        self._shows_action_buttons = child.config.control.changes
-        self._history_commands = HistoryCommands(child)
+        self._shows_action_buttons = process_context.config.control.changes
+        self._history_commands = HistoryCommands(process_context)
         self._history = self._history_commands.open_history_or_empty()
         self._now_unix_s = int(time.time())
         self._gateways_rejecting_calls = _find_gateways_rejecting_calls(
@@ -117,40 +120,42 @@ class StatusPage:
     def _run_command(self, name: str, *params: Any) -> dict[str, Any]:
         """Run a management command and return its result, or {} if it fails."""
         with suppress(CommandError):
-            found = self._commands.call(name, list(params))
-            return found if isinstance(found, dict) else {"": found}
+            result = self._commands.call(name, list(params))
+            return result if isinstance(result, dict) else {"": result}
         return {}
 
     def _render_navigation(self) -> str:
-        since = self._child.tables.process_table.read_row(0).started_at
+        started_at = self._process_context.tables.process_table.read_row(0).started_at
         return (
             "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> "
-            f"<span>node {self._child.config.node.id}</span> "
+            f"<span>node {self._process_context.config.node.id}</span> "
             f"<span>sipherd {escape_html(VERSION)}</span> "
-            f"<span>up {format_duration(self._now_unix_s - since)}</span></nav>"
+            f"<span>up {format_duration(self._now_unix_s - started_at)}</span></nav>"
         )
 
     # -- Headline ---------------------------------------------------------------------------------
 
     def _render_headline(self, gateways: list[dict[str, Any]]) -> str:
-        troubles = [] if self._health.status == 0 else [self._health.reason]
-        for item in gateways:
-            name = item["name"]
-            if item["enabled"] and not item["up"]:
-                since = f" since {format_clock_time(item['since'])}" if item["since"] else ""
-                troubles.append(f"gateway {name} is down{since}: {item['reason']}")
-            elif item["enabled"] and name in self._gateways_rejecting_calls:
-                troubles.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
-        if not troubles:
+        problems = [] if self._health.status == 0 else [self._health.reason]
+        for gateway in gateways:
+            name = gateway["name"]
+            if gateway["enabled"] and not gateway["up"]:
+                since = f" since {format_clock_time(gateway['since'])}" if gateway["since"] else ""
+                problems.append(f"gateway {name} is down{since}: {gateway['reason']}")
+            elif gateway["enabled"] and name in self._gateways_rejecting_calls:
+                problems.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
+        if not problems:
             return "<h1>No problems detected.</h1>"
-        first, *others = (escape_html(item[:1].upper() + item[1:]) for item in troubles)
-        further = "".join(f" <small>{problem}.</small>" for problem in others)
-        return f"<h1 class=bad>{first}.{further}</h1>"
+        first, *others = (escape_html(gateway[:1].upper() + gateway[1:]) for gateway in problems)
+        other_problems = "".join(f" <small>{problem}.</small>" for problem in others)
+        return f"<h1 class=bad>{first}.{other_problems}</h1>"
 
     # -- Overview ---------------------------------------------------------------------------------
 
     def _render_overview(self, gateways: list[dict[str, Any]]) -> str:
-        samples = load_metric_samples(self._child.config.node.runtime_dir / DAILY_STATS_FILE)
+        samples = load_metric_samples(
+            self._process_context.config.node.runtime_dir / DAILY_STATS_FILE
+        )
         return "\n".join(
             (
                 markup.render_events("Recent failures", self._recent_failure_rows()),
@@ -165,53 +170,55 @@ class StatusPage:
 
     def _recent_failure_rows(self) -> Iterator[tuple[str, str, bool]]:
         """Yield the latest failure for each cause, with the number of similar failures."""
-        found = list(
+        failures = list(
             islice(
                 self._history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED
             )
         )
-        found = [
-            item for item in found if item.last_occurrence_ms > (self._now_unix_s - DAY_S) * 1_000
+        failures = [
+            item
+            for item in failures
+            if item.last_occurrence_ms > (self._now_unix_s - DAY_S) * 1_000
         ]
-        causes: dict[object, list[HistoryEvent]] = {}
-        for event in sorted(found, key=lambda item: item.last_occurrence_ms, reverse=True):
-            who = b"" if event.kind == EventKind.CALL and event.rejected_by else event.user
-            cause = (event.kind, event.code, event.rejected_by, event.phrase, who)
-            causes.setdefault(cause, []).append(event)
-        for first, *history_events in islice(causes.values(), MAX_FAILURES_SHOWN):
+        events_by_cause: dict[object, list[HistoryEvent]] = {}
+        for event in sorted(failures, key=lambda item: item.last_occurrence_ms, reverse=True):
+            user = b"" if event.kind == EventKind.CALL and event.rejected_by else event.user
+            cause = (event.kind, event.code, event.rejected_by, event.phrase, user)
+            events_by_cause.setdefault(cause, []).append(event)
+        for first, *history_events in islice(events_by_cause.values(), MAX_FAILURES_SHOWN):
             similar = (
                 f" <span class=dim>({len(history_events)} more similar)</span>"
                 if history_events
                 else ""
             )
-            time_of, description, is_bad = self._event_row(first, b"")
-            yield time_of, description + similar, is_bad
+            time_cell, description, is_failure = self._event_row(first, b"")
+            yield time_cell, description + similar, is_failure
 
     def _event_row(self, event: HistoryEvent, search_term: bytes) -> tuple[str, str, bool]:
         """Return the table row for a history event, as (time, description, is_failure).
 
         If the event belongs to a call, the time is a link to that call's details.
         """
-        moment = format_clock_time(event.last_occurrence_ms // 1_000)
+        clock_time = format_clock_time(event.last_occurrence_ms // 1_000)
         if event.call_id and event.call_id != search_term:
-            moment = render_search_link(decode_for_json(event.call_id), moment)
+            clock_time = render_search_link(decode_for_json(event.call_id), clock_time)
         description = describe_history_event(self._history, event, search_term, HTML_FORMATTER)
-        return moment, description, event.category == EventCategory.FAILURES
+        return clock_time, description, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
         rows = []
-        for item in sorted(gateways, key=lambda item: self._gateway_state(item) == "up")[
+        for gateway in sorted(gateways, key=lambda gateway: self._gateway_state(gateway) == "up")[
             :MAX_GATEWAYS_SHOWN
         ]:
-            name, state = item["name"], self._gateway_state(item)
-            calls = f"{item['calls']} of {item['most_calls'] or 'unlimited'}"
-            ratio = f"{100 * item['answered'] // item['tried']} %" if item["tried"] else ""
+            name, state = gateway["name"], self._gateway_state(gateway)
+            calls = f"{gateway['calls']} of {gateway['most_calls'] or 'unlimited'}"
+            ratio = f"{100 * gateway['answered'] // gateway['tried']} %" if gateway["tried"] else ""
             button = ""
             if self._shows_action_buttons:
-                label, to = ("Disable", "0") if item["enabled"] else ("Enable", "1")
+                label, new_status = ("Disable", "0") if gateway["enabled"] else ("Enable", "1")
                 # disabling asks for confirmation first
-                method = "get" if item["enabled"] else "post"
-                button = markup.render_button_form(label, method, gateway=name, to=to)
+                method = "get" if gateway["enabled"] else "post"
+                button = markup.render_button_form(label, method, gateway=name, to=new_status)
             rows.append(
                 (
                     render_search_link(name),
@@ -269,10 +276,10 @@ class StatusPage:
     # -- Phone list -------------------------------------------------------------------------------
 
     def _render_phones(self, aor_filter: str) -> str:
-        found = self._run_command("phone_list", aor_filter, MAX_PHONES_SHOWN)
+        result = self._run_command("phone_list", aor_filter, MAX_PHONES_SHOWN)
         counts = " ".join(
             f"<span class={STATE_CSS_CLASSES.get(state, 'bad')}>"
-            f"● {found[state]} {PHONE_STATE_LABELS.get(state, state)}</span>"
+            f"● {result[state]} {PHONE_STATE_LABELS.get(state, state)}</span>"
             for state in reversed(PHONE_STATE_ORDER)
         )
         rows = [
@@ -284,9 +291,9 @@ class StatusPage:
                 escape_html(item["from"]),
                 escape_html(item["agent"]),
             )
-            for item in found["Phones"]
+            for item in result["Phones"]
         ]
-        total = sum(found[state] for state in PHONE_STATE_ORDER)
+        total = sum(result[state] for state in PHONE_STATE_ORDER)
         footer = f"<p class=dim>{total - len(rows)} more.</p>" if total > len(rows) else ""
         return (
             f"<h2>Phones</h2><form class=find><input name=phones value='{escape_html(aor_filter)}' "
@@ -305,21 +312,21 @@ class StatusPage:
             ]
             return render_table("Multiple matches", ("Number",), rows)
         subject = decode_for_json(names[0]) if names else query
-        found = self._run_command("dlg_find", subject).get("Dialogs", [])
-        calls = [self._call_row(item, query) for item in found]
-        past = self._history.search(subject.encode(), MAX_EVENTS_SHOWN)
+        dialogs = self._run_command("dlg_find", subject).get("Dialogs", [])
+        calls = [self._call_row(item, query) for item in dialogs]
+        events = self._history.search(subject.encode(), MAX_EVENTS_SHOWN)
         gateway = [item for item in gateways if item["name"] == subject]
         if gateway:
-            past = self._gateway_events(subject.encode(), past)
+            events = self._gateway_events(subject.encode(), events)
         ladder = markup.render_ladder_diagram(self._traced_messages(subject.encode()))
         phone = self._run_command("ul_show_contact", "location", subject)
         contacts = [self._render_contact(item) for item in phone.get("Contacts", [])]
         is_phone = not (
-            gateway or ladder or any(decode_for_json(item.call_id) == subject for item in past)
+            gateway or ladder or any(decode_for_json(item.call_id) == subject for item in events)
         )
         notice = "<p>No phone is registered under this name.</p>" if is_phone else ""
-        since = self._history.oldest_event_ms()
-        event_rows = [self._event_row(item, subject.encode()) for item in past]
+        oldest_ms = self._history.oldest_event_ms()
+        event_rows = [self._event_row(item, subject.encode()) for item in events]
         return "".join(
             [
                 self._render_gateways(gateway)
@@ -330,8 +337,8 @@ class StatusPage:
                 markup.render_events("History", event_rows),
                 "" if event_rows or ladder else "<p>No events recorded.</p>",
                 ladder,
-                f"<p class=dim>History available since {format_clock_time(since // 1_000)}.</p>"
-                if since
+                f"<p class=dim>History available since {format_clock_time(oldest_ms // 1_000)}.</p>"
+                if oldest_ms
                 else "",
             ]
         )
@@ -340,14 +347,14 @@ class StatusPage:
         """Return the SIP messages of a call that a trace has captured."""
         with suppress(ShmError, OSError):
             store = TracedMessageStore.open_shared(
-                str(self._child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
+                str(self._process_context.config.node.runtime_dir / TRACED_MESSAGES_FILE)
             )
             return store.messages_for_call(call_id, MAX_MESSAGES_SHOWN)
         return []
 
     def _render_traced_calls(self, search_term: bytes) -> str:
         """Render links to the newest traced calls: all, or those of a user, number or address."""
-        path = self._child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+        path = self._process_context.config.node.runtime_dir / TRACED_MESSAGES_FILE
         invites = []
         with suppress(ShmError, OSError):
             invites = TracedMessageStore.open_shared(str(path)).initial_invites()
@@ -358,11 +365,13 @@ class StatusPage:
             if len(rows) < MAX_TRACED_CALLS_SHOWN and (
                 not search_term or call.matches_search(search_term)
             ):
-                moment = format_clock_time(traced.timestamp_us // 1_000_000)
+                clock_time = format_clock_time(traced.timestamp_us // 1_000_000)
                 parties = " → ".join(
                     render_search_link(decode_for_json(item)) for item in (caller, callee)
                 )
-                rows.append((render_search_link(decode_for_json(traced.call_id), moment), parties))
+                rows.append(
+                    (render_search_link(decode_for_json(traced.call_id), clock_time), parties)
+                )
         return render_table("Traced calls", ("Time", "Call"), rows)
 
     def _gateway_events(self, name: bytes, state_events: list[HistoryEvent]) -> list[HistoryEvent]:
@@ -377,8 +386,8 @@ class StatusPage:
             if item.kind == EventKind.CALL and name in item.gateways.split()
         ]
         # remove duplicates but keep the order of simultaneous events
-        found = dict.fromkeys((*state_events, *calls))
-        return sorted(found, key=lambda item: -item.last_occurrence_ms)[:MAX_EVENTS_SHOWN]
+        events = dict.fromkeys((*state_events, *calls))
+        return sorted(events, key=lambda item: -item.last_occurrence_ms)[:MAX_EVENTS_SHOWN]
 
     def _render_contact(self, contact: dict[str, Any]) -> str:
         address = str(contact.get("Received") or contact["Contact"]).partition(":")[2]
@@ -392,13 +401,13 @@ class StatusPage:
         )
 
     def _call_row(self, call: dict[str, Any], query: str) -> HtmlTableRow:
-        started = call["timestart"]
+        started_at = call["timestart"]
         since = (
-            f"{format_clock_time(started)}, {format_duration(self._now_unix_s - started)}"
-            if started
+            f"{format_clock_time(started_at)}, {format_duration(self._now_unix_s - started_at)}"
+            if started_at
             else "ringing"
         )
-        caller, callee = (str(call[side]).partition(":")[2] for side in ("from_uri", "to_uri"))
+        caller, callee = (str(call[field]).partition(":")[2] for field in ("from_uri", "to_uri"))
         parties = (str(call["account"]) or caller, callee)
         button = (
             markup.render_button_form("End", "get", q=query, end=call["ID"])
@@ -414,30 +423,30 @@ class StatusPage:
 
 def _find_gateways_rejecting_calls(history: History, now_ms: int) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
-    carried = list(
+    recent_calls = list(
         islice(history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED)
     )
-    since = now_ms - HOUR_MS
-    if len(carried) == MAX_EVENTS_SCANNED:  # the scan does not reach older successful calls
-        since = max(since, carried[-1].at_ms)
-    worked: dict[bytes, int] = {}
-    for event in carried:
-        worked.setdefault(event.gateways.split()[-1], event.at_ms)
-    refused: Counter[bytes] = Counter()
-    last: dict[bytes, HistoryEvent] = {}
+    since_ms = now_ms - HOUR_MS
+    if len(recent_calls) == MAX_EVENTS_SCANNED:  # the scan does not reach older successful calls
+        since_ms = max(since_ms, recent_calls[-1].at_ms)
+    last_success_ms: dict[bytes, int] = {}
+    for event in recent_calls:
+        last_success_ms.setdefault(event.gateways.split()[-1], event.at_ms)
+    rejections: Counter[bytes] = Counter()
+    failures: dict[bytes, HistoryEvent] = {}
     for event in (
-        *carried,
+        *recent_calls,
         *islice(history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
     ):
         for name in _gateways_that_rejected(event):
-            if event.last_occurrence_ms > max(since, worked.get(name, 0)):
-                refused[name] += event.occurrences
+            if event.last_occurrence_ms > max(since_ms, last_success_ms.get(name, 0)):
+                rejections[name] += event.occurrences
                 if event.category == EventCategory.FAILURES:
-                    last.setdefault(name, event)
+                    failures.setdefault(name, event)
     return {
-        name.decode(): f"rejected the last {times} calls{format_status_suffix(last.get(name))}"
-        for name, times in refused.items()
-        if times >= REJECTED_CALLS_BEFORE_ALERT
+        name.decode(): f"rejected the last {count} calls{format_status_suffix(failures.get(name))}"
+        for name, count in rejections.items()
+        if count >= REJECTED_CALLS_BEFORE_ALERT
     }
 
 
@@ -470,11 +479,11 @@ def _render_confirmation(fields: Mapping[str, str]) -> str:
         name = fields["gateway"]
         prompt = f"Disable {name}? Its active calls continue; new calls go to other gateways."
         label, hidden_fields = "Disable", {"gateway": name, "to": fields.get("to", "0")}
-    back = render_search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
+    cancel_link = render_search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
     return (
         f"<h2>{escape_html(prompt)}</h2>"
         f"{markup.render_button_form(label, 'post', **hidden_fields)}<p>"
-        f"{back}</p>"
+        f"{cancel_link}</p>"
     )
 
 

@@ -18,15 +18,15 @@ POLL_INTERVAL_S: Final = 0.01
 
 def stop_server(directory: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
     """Stop the server with SIGTERM, or with SIGKILL if it is frozen or exceeds the timeout."""
-    until = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     stopping_pid = supervisor_pid(directory) if is_server_stopping(directory) else 0
     while is_runtime_dir_in_use(directory):
-        is_deaf = is_server_frozen(directory) or time.monotonic() >= until
+        needs_kill = is_server_frozen(directory) or time.monotonic() >= deadline
         pid = supervisor_pid(directory)
         # a second SIGTERM would abort the graceful shutdown
-        if pid and (is_deaf or pid != stopping_pid):
+        if pid and (needs_kill or pid != stopping_pid):
             # the supervisor has exited and its children will follow
             with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL if is_deaf else signal.SIGTERM)
+                os.kill(pid, signal.SIGKILL if needs_kill else signal.SIGTERM)
             stopping_pid = pid
         time.sleep(POLL_INTERVAL_S)

@@ -102,10 +102,10 @@ class RepositoryClient:
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of a host; raise OSError if it has none."""
-        found = await asyncio.get_running_loop().run_in_executor(
+        address_infos = await asyncio.get_running_loop().run_in_executor(
             self._dns_threads, socket.getaddrinfo, host, None, 0, socket.SOCK_STREAM
         )
-        return [str(entry[4][0]) for entry in found]
+        return [str(entry[4][0]) for entry in address_infos]
 
     async def get(self, url: CertificateUrl, address: str) -> bytes:
         """Download a certificate URL from the given IP address and return the response body.

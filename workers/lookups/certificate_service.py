@@ -16,16 +16,18 @@ class CertificateService:
     It is only used if `[stir] authorities` is configured.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
         self._client = RepositoryClient()
         download = partial(download_certificate, resolve=self._client.resolve, get=self._client.get)
-        counters = child.tables.process_table.counters(child.process_row)
-        self._cache = CertificateCache(child.config.stir, download, counters, child.log)
+        counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._cache = CertificateCache(
+            process_context.config.stir, download, counters, process_context.log
+        )
 
     def get(self, url: str, waiter: CertificateCallback) -> None:
         """Call `waiter` with the result for a certificate URL, now or later."""
-        self._cache.use_settings(self._child.config.stir)
+        self._cache.use_settings(self._process_context.config.stir)
         self._cache.get(url, waiter)
 
     async def close(self) -> None:

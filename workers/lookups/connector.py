@@ -49,11 +49,11 @@ class CachingTcpConnector:
 
     async def _connect_tcp(self, host: str, port: int) -> socket.socket:
         now = asyncio.get_running_loop().time()
-        known = self._cached_addresses.get((host, port))
-        if known is not None and now < known[1]:
+        cached = self._cached_addresses.get((host, port))
+        if cached is not None and now < cached[1]:
             with suppress(OSError):
                 async with asyncio.timeout(CACHED_ADDRESS_CONNECT_TIMEOUT_S):
-                    return (await connect_to_first([known[0]]))[0]
+                    return (await connect_to_first([cached[0]]))[0]
         self._cached_addresses.pop((host, port), None)
         sock, address = await connect_to_first(await _resolve(host, port))
         if len(self._cached_addresses) >= MAX_CACHED_ADDRESSES:
@@ -66,13 +66,17 @@ class CachingTcpConnector:
 async def _resolve(host: str, port: int) -> list[SocketAddress]:
     """Return a host's addresses, alternating between IPv6 and IPv4 (RFC 8305 §4)."""
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        address_infos = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+        )
     except socket.gaierror:  # a name, which is resolved in a thread
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        address_infos = await asyncio.get_running_loop().getaddrinfo(
+            host, port, type=socket.SOCK_STREAM
+        )
     by_family: dict[int, list[SocketAddress]] = {}
-    for family, _, _, _, address in found:
+    for family, _, _, _, address in address_infos:
         by_family.setdefault(family, []).append((family, address))
-    return [each for each in chain(*zip_longest(*by_family.values())) if each is not None]
+    return [item for item in chain(*zip_longest(*by_family.values())) if item is not None]
 
 
 async def connect_to_first(
@@ -126,8 +130,8 @@ async def _complete_handshake(sock: ssl.SSLSocket) -> None:
     while True:
         try:
             return sock.do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as wanted:
-            is_writing = isinstance(wanted, ssl.SSLWantWriteError)
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+            is_writing = isinstance(error, ssl.SSLWantWriteError)
         await _wait_until_ready([sock], is_writing)
 
 

@@ -25,7 +25,7 @@ cdef class HttpConnection:
     @cython.locals(data=bytes, exchange=HttpExchange, parser=HttpResponseParser)
     cpdef on_readable(self)
     @cython.locals(exchange=HttpExchange, parser=HttpResponseParser, client=HttpClient)
-    cdef _on_connection_lost(self, bint is_orderly)
+    cdef _on_connection_lost(self, bint is_clean_close)
     cpdef close(self)
 
 @cython.final

@@ -142,13 +142,13 @@ class HttpConnection:
             self.close()
         self.client.finish(exchange, parser.status, parser.body, None)
 
-    def _on_connection_lost(self, is_orderly: bool) -> None:
+    def _on_connection_lost(self, is_clean_close: bool) -> None:
         """Close the connection, and complete, retry or fail the HTTP request in progress."""
         exchange, parser, client = self.exchange, self.parser, self.client
         self.close()
         if exchange is None:
             return
-        if parser is not None and parser.ends_with_connection and is_orderly:
+        if parser is not None and parser.ends_with_connection and is_clean_close:
             client.finish(exchange, parser.status, parser.body, None)
         elif parser is None and exchange.may_retry:
             # The server has probably just closed an idle connection (RFC 9112 §9.3.1).
@@ -319,8 +319,8 @@ def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Orig
         target = "/" + target
     if body is None:
         return origin, f"GET {target} HTTP/1.1\r\n{origin.headers}\r\n".encode()
-    about_body = f"Content-Type: {content_type}\r\nContent-Length: {len(body)}\r\n"
-    return origin, f"POST {target} HTTP/1.1\r\n{origin.headers}{about_body}\r\n".encode() + body
+    body_headers = f"Content-Type: {content_type}\r\nContent-Length: {len(body)}\r\n"
+    return origin, f"POST {target} HTTP/1.1\r\n{origin.headers}{body_headers}\r\n".encode() + body
 
 
 def _percent_encode(match: re.Match[str]) -> str:

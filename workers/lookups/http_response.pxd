@@ -10,10 +10,10 @@ cdef class HttpResponseParser:
     cdef bytes _unparsed
     cpdef bint feed(self, bytes data) except -1
     cdef bint _parse_next_part(self) except -1
-    @cython.locals(taken=bytes)
+    @cython.locals(data=bytes)
     cdef bytes _consume_bytes(self, Py_ssize_t count)
     @cython.locals(values=dict, name=bytes, value=bytes, connection=bytes)
     cdef _parse_head(self, bytes head)
-    @cython.locals(piece=bytes)
+    @cython.locals(data=bytes)
     cdef bint _parse_body_bytes(self) except -1
     cdef _parse_chunk_line(self, bytes line)

@@ -81,8 +81,8 @@ class HttpResponseParser:
         return line_end >= 0
 
     def _consume_bytes(self, count: int) -> bytes:
-        taken, self._unparsed = self._unparsed[:count], self._unparsed[count:]
-        return taken
+        data, self._unparsed = self._unparsed[:count], self._unparsed[count:]
+        return data
 
     def _parse_head(self, head: bytes) -> None:
         """Read the status, and find out how the body ends (RFC 9112 §6.3)."""
@@ -115,18 +115,18 @@ class HttpResponseParser:
             self._remaining_bytes = self.max_body_bytes + 1
 
     def _parse_body_bytes(self) -> bool:
-        piece = self._consume_bytes(
+        data = self._consume_bytes(
             min(self._remaining_bytes, self.max_body_bytes + 1 - len(self.body))
         )
-        self.body += piece
-        self._remaining_bytes -= len(piece)
+        self.body += data
+        self._remaining_bytes -= len(data)
         if len(self.body) > self.max_body_bytes:
             self._parser_state, self.is_reusable = RESPONSE_COMPLETE, False
         elif not self._remaining_bytes:
             self._parser_state = (
                 EXPECT_CHUNK_END if self._parser_state == EXPECT_CHUNK_DATA else RESPONSE_COMPLETE
             )
-        return len(piece) > 0
+        return len(data) > 0
 
     def _parse_chunk_line(self, line: bytes) -> None:
         """Parse a line of the chunked coding (RFC 9112 §7.1)."""

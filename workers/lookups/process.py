@@ -54,12 +54,12 @@ PUSH_FAILURE_WARNING_INTERVAL_S: Final = 60.0
 PUSH_TOKEN_ERROR_STATUSES: Final = (UNKNOWN_DEVICE_TOKEN_STATUS, PUSH_NOT_SENT_STATUS)
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Serve HTTP lookups until the process is told to stop; return the exit code."""
-    assert child.lookups_mailbox is not None
+    assert process_context.lookups_mailbox is not None
     raise_open_file_limit()
     use_batch_scheduling()
-    return asyncio.run(HttpLookupService(child, child.lookups_mailbox).serve())
+    return asyncio.run(HttpLookupService(process_context, process_context.lookups_mailbox).serve())
 
 
 class HttpLookupService:
@@ -69,11 +69,11 @@ class HttpLookupService:
     asked.
     """
 
-    def __init__(self, child: ChildProcessContext, mailbox: Mailbox) -> None:
-        self.child = child
+    def __init__(self, process_context: ChildProcessContext, mailbox: Mailbox) -> None:
+        self.child = process_context
         self.mailbox = mailbox
-        self.settings = child.config.lookups
-        self.result_sender = RetryingInboxSender(child)
+        self.settings = process_context.config.lookups
+        self.result_sender = RetryingInboxSender(process_context)
         self.is_retry_scheduled = False
         self.client = HttpClient(self.settings.answer_bytes)
         self.active_lookup_count = 0
@@ -109,10 +109,10 @@ class HttpLookupService:
                     task.result()  # the webhook task only ends with an exception; raise it
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.stop_event.wait(), HEARTBEAT_INTERVAL_S)
-        under_way = self.push_tasks | webhook
-        for task in under_way:
+        running_tasks = self.push_tasks | webhook
+        for task in running_tasks:
             task.cancel()
-        await asyncio.gather(*under_way, return_exceptions=True)
+        await asyncio.gather(*running_tasks, return_exceptions=True)
         await self.client.close()
         if self.push_client is not None:
             await self.push_client.client.aclose()

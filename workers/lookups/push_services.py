@@ -63,8 +63,8 @@ def _create_http2_client() -> httpx2.AsyncClient:
 class PushAuthToken:
     """Auth token for one push service, renewed when it expires or the service rejects it."""
 
-    def __init__(self, make: Callable[[int], Awaitable[str]]) -> None:
-        self.create_token = make
+    def __init__(self, create_token: Callable[[int], Awaitable[str]]) -> None:
+        self.create_token = create_token
         self.token = ""
         self.created_at = 0.0
         # backoff before the next renewal while tokens keep being rejected
@@ -80,12 +80,12 @@ class PushAuthToken:
         """
         async with self.renewal_lock:
             now = time.time()
-            life_s = (
+            max_age_s = (
                 self.renewal_backoff_s if rejected_token == self.token else AUTH_TOKEN_LIFETIME_S
             )
             if time.monotonic() < self.retry_renewal_at:
                 raise ConnectionError("authentication at the push service failed")
-            if not 0 <= now - self.created_at < life_s:  # the clock may have been set back
+            if not 0 <= now - self.created_at < max_age_s:  # the clock may have been set back
                 try:
                     self.token, self.created_at = await self.create_token(int(now)), now
                 except BaseException:  # includes the cancellation of a push that has timed out
@@ -154,16 +154,16 @@ class PushServiceClient:
         team, topic = app[1] or self.apple_team_id, app[2]
         if not team or team != (self.apple_team_id or team):
             return APNS_TEAM_ID_MISMATCH_STATUS
-        is_call, by_call = push["event"] == "call", topic.endswith(".voip")
+        is_call, is_voip = push["event"] == "call", topic.endswith(".voip")
         if push["event"] == "cancel":
             return 200
-        if by_call and not is_call:
+        if is_voip and not is_call:
             return PUSH_NOT_SENT_STATUS
         base_url = self.base_url_by_provider[push["provider"]]
         url = f"{base_url}/3/device/{quote(str(push['prid']), safe='')}"
         headers = {
             "apns-topic": topic,
-            "apns-push-type": "voip" if by_call else "alert",
+            "apns-push-type": "voip" if is_voip else "alert",
             "apns-priority": "10",
             "apns-expiration": "0",
         }
@@ -171,7 +171,7 @@ class PushServiceClient:
         text = {"loc-key": "IC_MSG" if is_call else "IM_MSG", "loc-args": [caller]}
         body = {
             "aps": {"call-id": push["call_id"], **text}
-            if by_call
+            if is_voip
             else {"alert": text, "sound": "default"},
             **_call_details_for_push_payload(push),
         }
@@ -205,20 +205,26 @@ class PushServiceClient:
 
     async def _fetch_fcm_token(self, now: int) -> str:
         """Fetch an OAuth access token for the Google service account."""
-        uri, mail = self.google_account["token_uri"], self.google_account["client_email"]
-        claims = {"iss": mail, "scope": FCM_OAUTH_SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}
-        signed = jwt.encode(claims, self.google_account["private_key"], "RS256")
-        answer = await self.client.post(
-            uri, data={"grant_type": JWT_BEARER_GRANT_TYPE, "assertion": signed}
+        uri, email = self.google_account["token_uri"], self.google_account["client_email"]
+        claims = {
+            "iss": email,
+            "scope": FCM_OAUTH_SCOPE,
+            "aud": uri,
+            "iat": now,
+            "exp": now + 3_600,
+        }
+        assertion = jwt.encode(claims, self.google_account["private_key"], "RS256")
+        response = await self.client.post(
+            uri, data={"grant_type": JWT_BEARER_GRANT_TYPE, "assertion": assertion}
         )
-        answer.raise_for_status()
-        return f"Bearer {answer.json()['access_token']}"
+        response.raise_for_status()
+        return f"Bearer {response.json()['access_token']}"
 
 
 def _call_details_for_push_payload(push: dict[str, str]) -> dict[str, str]:
     """Return the call details for a push payload, under Linphone's field names."""
-    known = {"call-id": push["call_id"], "from-uri": push.get("caller", "")}
-    return {**known, "display-name": push.get("name", "")}
+    details = {"call-id": push["call_id"], "from-uri": push.get("caller", "")}
+    return {**details, "display-name": push.get("name", "")}
 
 
 async def _post_push(

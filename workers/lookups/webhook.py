@@ -66,13 +66,13 @@ class WebhookSender:
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S),
         ) as session:
             while True:
-                is_more = False
+                has_more = False
                 try:
                     if self.open_outbox() and time.monotonic() >= self.retry_at:
-                        is_more = await self.deliver_next_batch(session)
+                        has_more = await self.deliver_next_batch(session)
                 except ShmError as error:  # the outbox file is still being created
                     self.process_context.log.debug("cannot read webhook queue", reason=error)
-                if not is_more:
+                if not has_more:
                     await asyncio.sleep(OUTBOX_POLL_INTERVAL_S)
 
     def open_outbox(self) -> bool:
@@ -147,17 +147,17 @@ class WebhookSender:
         counts as invalid if it is rejected a second time.
         """
         assert self.outbox is not None
-        others = (
+        probe_events = (
             *self.events_accepted_out_of_order,
             *self.outbox.pending_events(MAX_EVENTS_TRIED_AFTER_REJECTION + 1),
             *self.outbox.newest_event_as_list(),
         )
-        for other in dict.fromkeys(others):
+        for probe_event in dict.fromkeys(probe_events):
             if (
-                other.sequence_number > rejected_event[0].sequence_number
-                and 200 <= await self.post_batch(session, [other]) < 300
+                probe_event.sequence_number > rejected_event[0].sequence_number
+                and 200 <= await self.post_batch(session, [probe_event]) < 300
             ):
-                self.events_accepted_out_of_order = [other]
+                self.events_accepted_out_of_order = [probe_event]
                 return await self.post_batch(session, rejected_event) in INVALID_EVENT_HTTP_STATUSES
         return False
 
@@ -193,8 +193,8 @@ def build_webhook_headers(body: bytes, secret: str, now: int) -> dict[str, str]:
     name = "msg_" + hashlib.sha256(body).hexdigest()[:32]
     headers = {"webhook-id": name, "webhook-timestamp": str(now)}
     if secret:
-        signed = hmac.digest(
+        signature = hmac.digest(
             decode_webhook_secret(secret), b"%b.%d.%b" % (name.encode(), now, body), "sha256"
         )
-        headers["webhook-signature"] = "v1," + base64.b64encode(signed).decode()
+        headers["webhook-signature"] = "v1," + base64.b64encode(signature).decode()
     return headers

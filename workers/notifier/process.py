@@ -50,13 +50,18 @@ RECORDS_PER_TABLE_SCAN_BATCH: Final = 500  # records per scan batch
 TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run the notifier process until it is asked to stop."""
-    subscriptions, calls = create_subscription_store(child, HybridClock()), child.tables.dialogs
+    subscriptions, calls = (
+        create_subscription_store(process_context, HybridClock()),
+        process_context.tables.dialogs,
+    )
     assert calls is not None
-    wakeup_fd = child.change_reader_eventfds[NOTIFIER_CHANGE_READER]
+    wakeup_fd = process_context.change_reader_eventfds[NOTIFIER_CHANGE_READER]
     return run_periodic_loop(
-        child, NotifierProcess(child, subscriptions, calls).run_iteration, wakeup_fd
+        process_context,
+        NotifierProcess(process_context, subscriptions, calls).run_iteration,
+        wakeup_fd,
     )
 
 
@@ -68,14 +73,14 @@ class NotifierProcess:
     """
 
     def __init__(
-        self, child: ChildProcessContext, subscriptions: Subscriptions, calls: DialogTable
+        self, process_context: ChildProcessContext, subscriptions: Subscriptions, calls: DialogTable
     ) -> None:
-        self._process_context = child
+        self._process_context = process_context
         self._subscriptions = subscriptions
         self._dialog_table = calls
-        self._cluster_state = child.tables.cluster
-        self._table_change_reader = ChangeReader(child.tables.changes)
-        self._counters = child.tables.process_table.counters(child.process_row)
+        self._cluster_state = process_context.tables.cluster
+        self._table_change_reader = ChangeReader(process_context.tables.changes)
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
         self._notifier: Notifier | None = None  # None while there are no subscriptions
         self._is_call_index_complete = False  # the call index is complete
         self._next_process_alive_check_at = 0.0
@@ -87,7 +92,7 @@ class NotifierProcess:
         )
         self._live_processes: set[int] = set()
         # calls may have ended before this node took them over
-        self._must_ping_existing_dialogs = not child.predecessor_last_heartbeat_at
+        self._must_ping_existing_dialogs = not process_context.predecessor_last_heartbeat_at
         self._last_seen_table_change_position = -1  # the change ring's head at the last iteration
         # the list last sent to the workers; None forces a resend
         self._watchers_at_subscription_limit: list[bytes] | None = None
@@ -97,11 +102,13 @@ class NotifierProcess:
         ring = self._table_change_reader.ring
         ring.cancel_reader_wakeup(NOTIFIER_CHANGE_READER)
         self.tick(now, wall_ms)
-        before, self._last_seen_table_change_position = (
+        previous_position, self._last_seen_table_change_position = (
             self._last_seen_table_change_position,
             ring.head_position,
         )
-        is_busy = self._notifier is not None or self._last_seen_table_change_position != before
+        is_busy = (
+            self._notifier is not None or self._last_seen_table_change_position != previous_position
+        )
         if is_busy or not ring.request_reader_wakeup(
             NOTIFIER_CHANGE_READER, self._last_seen_table_change_position
         ):
@@ -120,9 +127,9 @@ class NotifierProcess:
                 self._check_if_notifies_must_be_resent(now)
             if self._notifier is None:
                 self._notifier, self._is_call_index_complete = self._create_notifier(), False
-            was_whole, self._is_call_index_complete = self._is_call_index_complete, False
+            was_complete, self._is_call_index_complete = self._is_call_index_complete, False
             if not (
-                was_whole
+                was_complete
                 and self._pass_table_changes_to_notifier(self._notifier, now, wall_ms // 1_000)
             ):
                 self._rebuild_call_index(self._notifier, now, wall_ms // 1_000)
@@ -140,17 +147,19 @@ class NotifierProcess:
     def _create_notifier(self) -> Notifier:
         domains = build_registrar_rules(self._process_context).domains
         if self._process_context.tables.row_lists is not None:
-            found = self._process_context.tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
-            domains.load_rows(found[1] if found else ())
+            domain_rows = self._process_context.tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
+            domains.load_rows(domain_rows[1] if domain_rows else ())
         calls = UserCallIndex(self._dialog_table, self._process_context.tables.location, domains)
-        ways = (
+        callbacks = (
             self._is_responsible_for_watcher,
             self._ask_worker_to_send_notify,
             self._ask_worker_to_ping_dialog,
             self._get_expiry_cutoffs,
         )
         shows_callers = self._process_context.config.dialog.lamps_show_callers
-        return Notifier(self._subscriptions, calls, *ways, shows_callers, self._is_phone_reachable)
+        return Notifier(
+            self._subscriptions, calls, *callbacks, shows_callers, self._is_phone_reachable
+        )
 
     def _is_phone_reachable(self, phone: Target) -> bool:
         """Return True if a phone may still be reachable.
@@ -178,23 +187,23 @@ class NotifierProcess:
         The causes are a change of the domains or BLF settings, the exit of a process, and a sharing
         tag failover. NOTIFYs may have been lost or become outdated in each case.
         """
-        config, lists = self._process_context.config, self._process_context.tables.row_lists
-        generation = 0 if lists is None else lists.generation(DOMAIN_TABLE_LIST_ID)
+        config, row_lists = self._process_context.config, self._process_context.tables.row_lists
+        generation = 0 if row_lists is None else row_lists.generation(DOMAIN_TABLE_LIST_ID)
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
-        alive = {row.pid for row in self._process_context.tables.process_table.occupied_rows()}
+        live_pids = {row.pid for row in self._process_context.tables.process_table.occupied_rows()}
         tags = 0 if self._cluster_state is None else self._cluster_state.sharing_tag_change_count()
         if names != self._indexed_domain_config:
             self._notifier = None
         elif self._notifier is not None and (
-            tags != self._sharing_tag_change_count or self._live_processes - alive
+            tags != self._sharing_tag_change_count or self._live_processes - live_pids
         ):
             self._notifier.resend_recent_notifies(now, tags != self._sharing_tag_change_count)
         self._must_ping_existing_dialogs |= tags != self._sharing_tag_change_count
-        if alive - self._live_processes:
+        if live_pids - self._live_processes:
             self._watchers_at_subscription_limit = None
         self._indexed_domain_config, self._live_processes, self._sharing_tag_change_count = (
             names,
-            alive,
+            live_pids,
             tags,
         )
 
@@ -278,5 +287,7 @@ class NotifierProcess:
     def _get_expiry_cutoffs(self, wall_s: int) -> BindingExpiryCutoffs:
         if self._cluster_state is None:
             return standalone_expiry_cutoffs(self._subscriptions.node, wall_s)
-        node, grace, before = self._cluster_state.expiry_cutoffs(self._subscriptions.sharing_tag)
-        return BindingExpiryCutoffs(node, wall_s, grace, before)
+        node, grace, tombstone_cutoff = self._cluster_state.expiry_cutoffs(
+            self._subscriptions.sharing_tag
+        )
+        return BindingExpiryCutoffs(node, wall_s, grace, tombstone_cutoff)

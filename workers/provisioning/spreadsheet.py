@@ -71,10 +71,10 @@ class Sheet:
         """Yield the data rows, skipping empty rows, comments and repeated headers."""
         header, first_line = self._header, self._header_index + 2
         # "a, b, c": if the header has a space after each delimiter, so have the rows
-        is_spaced = all(cell.startswith(" ") for cell in header[1:]) and header[0][:1] != " "
+        has_padding = all(cell.startswith(" ") for cell in header[1:]) and header[0][:1] != " "
         lines = islice(self._lines, first_line - 1, None)
         reader = csv.reader(
-            lines, delimiter=self._delimiter, skipinitialspace=is_spaced, strict=True
+            lines, delimiter=self._delimiter, skipinitialspace=has_padding, strict=True
         )
         named_columns = {index for index, cell in enumerate(header) if cell.strip()}
         # A blank header cell on the left is a row index; on the right it is a trailing delimiter.
@@ -87,7 +87,8 @@ class Sheet:
                 if any(stripped) and not is_comment and stripped != stripped_header:
                     row += [""] * (width - len(row))
                     cells = {
-                        name: _unescape(row[at]) for name, at in self._column_positions.items()
+                        name: _unescape(row[position])
+                        for name, position in self._column_positions.items()
                     }
                     yield Record(line, cells, any(stripped[width:]))
                 line = first_line + reader.line_num
@@ -122,13 +123,13 @@ class Sheet:
             for delimiter in CSV_DELIMITERS:
                 with suppress(csv.Error):
                     cells = next(csv.reader([line], delimiter=delimiter), [])
-                    known = {self._column_of(cell) for cell in cells} - {""}
-                    if required in known and len(known) > 1:
+                    known_columns = {self._column_of(cell) for cell in cells} - {""}
+                    if required in known_columns and len(known_columns) > 1:
                         return index, delimiter, cells
-        others = ", ".join(
+        other_columns = ", ".join(
             name for name in self._columns_by_normalized_name.values() if name != required
         )
-        raise SipherdError(f"no header found; it needs {required} and any of {others}")
+        raise SipherdError(f"no header found; it needs {required} and any of {other_columns}")
 
     def _locate_columns(self) -> dict[str, int]:
         positions: dict[str, int] = {}

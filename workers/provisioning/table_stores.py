@@ -119,10 +119,10 @@ class TableStore(Store[BodyT]):
         """Create or replace API records and return how many were new. Existing rows are updated in
         place, so they keep their row ids and any columns that the API does not know.
         """
-        created = sum(entry.id not in self._rows_by_record_id for entry in entries)
+        created_count = sum(entry.id not in self._rows_by_record_id for entry in entries)
         changed: list[tuple[Row, Row]] = []
-        surplus: list[Row] = []
-        added: list[Row] = []
+        surplus_rows: list[Row] = []
+        new_rows: list[Row] = []
         for entry in entries:
             rows = [
                 self._adapt_row_to_table_columns(row, entry.path)
@@ -131,16 +131,16 @@ class TableStore(Store[BodyT]):
             old_rows = self.pop_record_rows(entry.id)
             pairs = zip(old_rows, rows, strict=False)
             changed += [(old, new) for old, new in pairs if old | new != old]
-            surplus += old_rows[len(rows) :]
-            added += rows[len(old_rows) :]
-        self._delete_rows(surplus)
+            surplus_rows += old_rows[len(rows) :]
+            new_rows += rows[len(old_rows) :]
+        self._delete_rows(surplus_rows)
         self._update_rows(changed)
-        if added:
-            self.connection.execute(insert(self._table), added)
+        if new_rows:
+            self.connection.execute(insert(self._table), new_rows)
         if entries and self.columns_copied_to_shared_memory:
             self._check_rows_fit_in_shared_memory()
         self.changes.table = self.table_name
-        return created
+        return created_count
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete a record's rows; return False if it does not exist."""
@@ -321,9 +321,9 @@ class GatewayStore(TableStore[Gateway]):
 
     def put(self, entries: Sequence[Entry[Gateway]]) -> int:
         """Write gateways; reject the request if the server could then no longer load the table."""
-        added = {entry.id for entry in entries} - self._rows_by_record_id.keys()
-        if added:
-            names = {*added, *self._rows_by_record_id, *_carrier_names(self.connection)}
+        added_ids = {entry.id for entry in entries} - self._rows_by_record_id.keys()
+        if added_ids:
+            names = {*added_ids, *self._rows_by_record_id, *_carrier_names(self.connection)}
             names.update(
                 name for gateway in self.config.gateways.values() for name in gateway.members
             )
@@ -342,14 +342,14 @@ class GatewayStore(TableStore[Gateway]):
     @cached_property
     def _usage_by_gateway(self) -> dict[str, str]:
         """For each gateway that is in use, a description of one route or carrier that uses it."""
-        found = {}
+        usage = {}
         for row in _read_rows_if_table_exists(self.connection, "dr_carriers"):
             for name, _ in _split_gwlist(row):
-                found[name] = f"carrier {read_text_column(row, 'carrierid')}"
+                usage[name] = f"carrier {read_text_column(row, 'carrierid')}"
         for row in _read_rows_if_table_exists(self.connection, "dr_rules"):
             for name, _ in _split_gwlist(row):
-                found[name] = f"route {row['groupid']}/{row['prefix'] or EMPTY_ROUTE_PREFIX_IN_URL}"
-        return found
+                usage[name] = f"route {row['groupid']}/{row['prefix'] or EMPTY_ROUTE_PREFIX_IN_URL}"
+        return usage
 
 
 class RouteStore(TableStore[Route]):
@@ -376,8 +376,8 @@ class RouteStore(TableStore[Route]):
         """
         group, own_rows = int(record_id.partition("/")[0]), []
         for row in super().pop_record_rows(record_id):
-            if others := [item for item in _group_ids(row) if item != group]:
-                self._update_rows([(row, {"groupid": ",".join(map(str, others))})])
+            if other_groups := [item for item in _group_ids(row) if item != group]:
+                self._update_rows([(row, {"groupid": ",".join(map(str, other_groups))})])
             else:
                 own_rows.append(row)
         return own_rows
@@ -386,7 +386,9 @@ class RouteStore(TableStore[Route]):
         """Convert the `dr_rules` rows of one route to the fields of its API response."""
         rules = [
             {
-                "gateways": [{"name": name, "weight": share} for name, share in _split_gwlist(row)],
+                "gateways": [
+                    {"name": name, "weight": weight} for name, weight in _split_gwlist(row)
+                ],
                 "order": "weight"
                 if read_text_column(row, "sort_alg").upper() == WEIGHTED_ORDER_LETTER
                 else "listed",
@@ -415,14 +417,16 @@ class RouteStore(TableStore[Route]):
         ]
 
     def _format_gwlist(self, rule: Rule, path: FieldPath) -> str:
-        for index, item in enumerate(rule.gateways):
-            if item.name not in self._gateway_and_carrier_names:
+        for index, destination in enumerate(rule.gateways):
+            if destination.name not in self._gateway_and_carrier_names:
                 raise conflict_problem(
-                    (*path, index, "name"), f"gateway {item.name} does not exist"
+                    (*path, index, "name"), f"gateway {destination.name} does not exist"
                 )
         gwlist = ",".join(
-            item.name if item.weight == 1 else f"{item.name}={item.weight}"
-            for item in rule.gateways
+            destination.name
+            if destination.weight == 1
+            else f"{destination.name}={destination.weight}"
+            for destination in rule.gateways
         )
         if len(gwlist) > MAX_GWLIST_CHARS:
             raise invalid_value_problem(
@@ -451,11 +455,11 @@ def _group_ids(row: Row) -> list[int]:
 
 def _split_gwlist(row: Row) -> WeightedDestinationNames:
     """Return the names and weights in a row's `gwlist`. A malformed weight counts as 1."""
-    found = []
+    destinations = []
     for part in _split_list_column(row, "gwlist"):
         name, _, weight = map(str.strip, part.partition("="))
-        found.append((name, int(weight) if weight.isdecimal() else 1))
-    return found
+        destinations.append((name, int(weight) if weight.isdecimal() else 1))
+    return destinations
 
 
 def _carrier_names(connection: Connection) -> set[str]:

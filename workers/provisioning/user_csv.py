@@ -88,24 +88,24 @@ class UserImport:
 
     def warnings(self) -> list[str]:
         """Return what the operator should check, although the file can be imported."""
-        found = [*self._sheet.warnings]
+        warnings = [*self._sheet.warnings]
         if not self._users:
-            found.append("the file has a header but no users")
-        for remark, lines in self._line_numbers_by_warning.items():
-            others = f" and {len(lines) - 1:,} more" if lines[1:] else ""
-            found.append(f"line {lines[0]}{others}: {remark}")
+            warnings.append("the file has a header but no users")
+        for warning, lines in self._line_numbers_by_warning.items():
+            more_lines = f" and {len(lines) - 1:,} more" if lines[1:] else ""
+            warnings.append(f"line {lines[0]}{more_lines}: {warning}")
         counts = Counter(domain for _, domain in self._users if domain)
         unserved = [
             item for item in counts if not self._served_domains.is_local_host(item.encode())
         ]
-        found += [
+        warnings += [
             f"domain {item} is not served (users: {counts[item]:,}); "
             "add it to [node] domains or to the table domain"
             for item in unserved[:MAX_REPORTED_PROBLEMS]
         ]
         if omitted := len(unserved[MAX_REPORTED_PROBLEMS:]):
-            found.append(f"{omitted:,} more domains are not served")
-        return found
+            warnings.append(f"{omitted:,} more domains are not served")
+        return warnings
 
     def write(self, url: str) -> dict[tuple[str, str], WriteOutcome]:
         """Write all users to a database in one transaction, and return the outcome for each."""
@@ -115,13 +115,13 @@ class UserImport:
         def show_progress(done: int, total: int) -> None:
             self._progress.show("Writing users", done, total)
 
-        def work(connection: Connection) -> list[str]:
+        def transaction(connection: Connection) -> list[str]:
             plaintext = self._config.auth.calculate_ha1
             outcomes.extend(subscribers.write_users(connection, users, plaintext, show_progress))
             return []
 
         try:
-            run_in_db_transaction(url, work)
+            run_in_db_transaction(url, transaction)
         except UserRejected as error:
             user = users[error.index]
             raise SipherdError(
@@ -171,8 +171,8 @@ class UserImport:
         key = self._parse_name(record)
         for column in ("username", "password"):
             if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
-                remark = f"the {column} has combining accents, which phones may not send that way"
-                self._add_warning(remark, record)
+                warning = f"the {column} has combining accents, which phones may not send that way"
+                self._add_warning(warning, record)
         if "<" in key[0]:
             self._add_warning("the username contains <, which looks like markup", record)
         user = self._parse_credentials(record, *key)
@@ -188,8 +188,8 @@ class UserImport:
             raise SipherdError("the username is empty")
         if not domain and name in self._users_without_domain:
             return name, ""
-        local_part, at, own_domain = name.rpartition("@")
-        if at and (
+        local_part, at_sign, own_domain = name.rpartition("@")
+        if at_sign and (
             not domain or _normalize_domain_text(own_domain) == _normalize_domain_text(domain)
         ):
             name, domain = local_part, own_domain
@@ -249,7 +249,7 @@ def export_users(url: str, config: Config) -> str:
     """Return all users as CSV, sorted by domain and username, in a form that imports again."""
     users: list[dict[str, str]] = []
 
-    def read(connection: Connection) -> list[str]:
+    def read_users(connection: Connection) -> list[str]:
         # Read in pages, because the database ends a transaction that is idle for some seconds.
         row_id, last_id = schema.subscriber.c.id, -1
         page = SELECT_SUBSCRIBERS.order_by(row_id).limit(subscribers.ROWS_PER_STATEMENT)
@@ -258,10 +258,12 @@ def export_users(url: str, config: Config) -> str:
             last_id = rows[-1]["id"]
         return []
 
-    run_in_db_transaction(url, read)
+    run_in_db_transaction(url, read_users)
     users.sort(key=lambda cells: (cells["domain"], cells["username"]))
-    used = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(*users)
-    header = [column for column in USER_CSV_COLUMNS if column in used]
+    used_columns = {"username", "domain", "password" if config.auth.calculate_ha1 else "ha1"}.union(
+        *users
+    )
+    header = [column for column in USER_CSV_COLUMNS if column in used_columns]
     file = io.StringIO()
     write_csv(file, [header])
     write_csv(file, ([cells.get(column, "") for column in header] for cells in users))

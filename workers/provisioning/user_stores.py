@@ -187,13 +187,15 @@ class AliasStore(Store[Alias]):
             )
         alias_username, alias_domain = _split_user_id(entry.id)
         rows = self._matching_rows(entry.id)
-        if others := [row for row in rows if row["alias_username"] != alias_username]:
-            reason = f"the database cannot distinguish it from {self._render(others[0])['id']}"
+        if other_case_rows := [row for row in rows if row["alias_username"] != alias_username]:
+            reason = (
+                f"the database cannot distinguish it from {self._render(other_case_rows[0])['id']}"
+            )
             raise conflict_problem((*entry.path, "id"), reason)
         values = {"username": username, "domain": domain}
         if rows:
-            existing = _alias_columns.id.in_([row["id"] for row in rows])
-            self.connection.execute(update(schema.dbaliases).where(existing), values)
+            is_existing_row = _alias_columns.id.in_([row["id"] for row in rows])
+            self.connection.execute(update(schema.dbaliases).where(is_existing_row), values)
         else:
             values |= {"alias_username": alias_username, "alias_domain": alias_domain}
             self.connection.execute(insert(schema.dbaliases), values)

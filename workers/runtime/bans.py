@@ -52,8 +52,8 @@ class SourceBanManager:
         """Ban a source that exceeded the datagram rate limit, unless it is trusted."""
         if source in self._trusted_networks:
             return
-        passed_s = max(now_ms % self._flood_source_table.sampling_interval_ms, 1) / 1_000
-        rate = round((self._flood_source_table.max_datagrams_per_interval + 1) / passed_s)
+        elapsed_s = max(now_ms % self._flood_source_table.sampling_interval_ms, 1) / 1_000
+        rate = round((self._flood_source_table.max_datagrams_per_interval + 1) / elapsed_s)
         self._ban(source, self._ban_duration_s, now_ms, rate=rate)
 
     def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
@@ -112,22 +112,22 @@ class SourceBanManager:
         return True
 
 
-def create_ban_manager(child: ChildProcessContext) -> SourceBanManager | None:
+def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager | None:
     """Create the `SourceBanManager` for a process, or return None if the flood guard is off."""
-    settings, sources = child.config.flood, child.tables.flood_sources
+    settings, sources = process_context.config.flood, process_context.tables.flood_sources
     if sources is None:
         return None
-    counters = child.tables.process_table.counters(child.process_row)
-    writer = ScriptTableContext(child.config.node.id, HybridClock(), wall_ms, counters)
+    counters = process_context.tables.process_table.counters(process_context.process_row)
+    writer = ScriptTableContext(process_context.config.node.id, HybridClock(), wall_ms, counters)
     return SourceBanManager(
         sources,
         TrustedNetworks(settings.trusted),
         settings.remove_latency,
         counters,
-        child.log,
+        process_context.log,
         ScriptTable(
             BANS_TABLE_NAME,
-            child.tables.script_tables[BANS_TABLE_NAME],
+            process_context.tables.script_tables[BANS_TABLE_NAME],
             WRONG_PASSWORD_WINDOW_S,
             writer,
         ),

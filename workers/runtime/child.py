@@ -222,30 +222,32 @@ def import_entry_point(module: str, name: str = "run") -> Callable[[ChildProcess
         finally:
             gc.freeze()
             gc.enable()
-    found: Callable[[ChildProcessContext], int] = getattr(sys.modules[module], name)
-    return found
+    function: Callable[[ChildProcessContext], int] = getattr(sys.modules[module], name)
+    return function
 
 
-def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
+def run_child_entry_point(process_context: ChildProcessContext, spec: ChildSpec) -> int:
     """Run the main function of a child process and return the process's exit code.
 
     An exception is logged and converted to the matching `ExitCode`.
     """
     try:
-        return spec.load_entry_point()(child)
+        return spec.load_entry_point()(process_context)
     except ConfigError as error:
-        child.log.error("cannot start", reason=error)
+        process_context.log.error("cannot start", reason=error)
         return ExitCode.CONFIG_ERROR
     except ShmError as error:
-        child.log.error("shared file unusable", reason=error)
-        return ExitCode.CRASHED if child.is_ready else ExitCode.SHM_CORRUPT
+        process_context.log.error("shared file unusable", reason=error)
+        return ExitCode.CRASHED if process_context.is_ready else ExitCode.SHM_CORRUPT
     except SipherdError as error:
-        child.log.error("stopped by an error" if child.is_ready else "cannot start", reason=error)
-        return ExitCode.CRASHED if child.is_ready else ExitCode.BOOT_FAILED
+        process_context.log.error(
+            "stopped by an error" if process_context.is_ready else "cannot start", reason=error
+        )
+        return ExitCode.CRASHED if process_context.is_ready else ExitCode.BOOT_FAILED
     except Exception as error:  # noqa: BLE001 - the one place that may: it ends the process
         trace = "".join(traceback.format_tb(error.__traceback__))
-        child.log.error("unexpected error", error=repr(error), trace=trace[-2_500:])
-        return ExitCode.CRASHED if child.is_ready else ExitCode.BOOT_FAILED
+        process_context.log.error("unexpected error", error=repr(error), trace=trace[-2_500:])
+        return ExitCode.CRASHED if process_context.is_ready else ExitCode.BOOT_FAILED
 
 
 ReloadCommitCallback = Callable[[], None]
@@ -261,51 +263,54 @@ class ConfigReloadApplier:
     revision.
     """
 
-    def __init__(self, board: SharedConfigReloadState, row: int) -> None:
-        self._config_reload_state = board
+    def __init__(self, reload_state: SharedConfigReloadState, row: int) -> None:
+        self._config_reload_state = reload_state
         self._process_table_row = row
-        self._last_seen_revision_number = board.last_committed_or_aborted_revision
+        self._last_seen_revision_number = reload_state.last_committed_or_aborted_revision
         # the offered revision is neither applied nor withdrawn yet
         self._is_reload_in_progress = False
         self._context_with_new_config: ChildProcessContext | None = None
         self._reload_commit_callback: ReloadCommitCallback | None = None
-        board.set_active_revision(row, board.committed_revision_number)
+        reload_state.set_active_revision(row, reload_state.committed_revision_number)
 
-    def poll(self, child: ChildProcessContext) -> None:
+    def poll(self, process_context: ChildProcessContext) -> None:
         """Take this process's next step in a configuration reload: prepare for a new configuration
         when the supervisor proposes one, and apply it once the supervisor commits it.
         """
-        board = self._config_reload_state
-        if board.proposed_revision_number != self._last_seen_revision_number:
+        reload_state = self._config_reload_state
+        if reload_state.proposed_revision_number != self._last_seen_revision_number:
             # committed since the last poll
             if (
                 self._reload_commit_callback is not None
-                and board.committed_revision_number == self._last_seen_revision_number
+                and reload_state.committed_revision_number == self._last_seen_revision_number
             ):
-                self._apply_new_config(child, self._reload_commit_callback)
+                self._apply_new_config(process_context, self._reload_commit_callback)
             self._last_seen_revision_number, self._is_reload_in_progress = (
-                board.proposed_revision_number,
+                reload_state.proposed_revision_number,
                 True,
             )
             self._context_with_new_config = self._reload_commit_callback = None
         if not self._is_reload_in_progress:
             return
-        is_settled = board.last_committed_or_aborted_revision == self._last_seen_revision_number
+        is_settled = (
+            reload_state.last_committed_or_aborted_revision == self._last_seen_revision_number
+        )
         self._is_reload_in_progress = (
-            not is_settled or board.committed_revision_number == self._last_seen_revision_number
+            not is_settled
+            or reload_state.committed_revision_number == self._last_seen_revision_number
         )
         if self._is_reload_in_progress and self._reload_commit_callback is None:
-            self._prepare_for_new_config(child)
+            self._prepare_for_new_config(process_context)
         if self._is_reload_in_progress and is_settled and self._reload_commit_callback is not None:
-            self._apply_new_config(child, self._reload_commit_callback)
+            self._apply_new_config(process_context, self._reload_commit_callback)
         if not self._is_reload_in_progress:
             self._context_with_new_config = self._reload_commit_callback = None
 
-    def _prepare_for_new_config(self, child: ChildProcessContext) -> None:
+    def _prepare_for_new_config(self, process_context: ChildProcessContext) -> None:
         try:
             if self._context_with_new_config is None:
                 revision = self._config_reload_state.load_revision()
-                self._context_with_new_config = copy.copy(child)
+                self._context_with_new_config = copy.copy(process_context)
                 (
                     self._context_with_new_config.config,
                     self._context_with_new_config.policy_bytecode,
@@ -313,9 +318,11 @@ class ConfigReloadApplier:
                     revision.config,
                     revision.policy_bytecode,
                 )
-            self._reload_commit_callback = child.prepare_reload(self._context_with_new_config)
+            self._reload_commit_callback = process_context.prepare_reload(
+                self._context_with_new_config
+            )
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
-            child.log.error("cannot apply configuration", error=repr(error))
+            process_context.log.error("cannot apply configuration", error=repr(error))
             self._is_reload_in_progress = False
         if self._reload_commit_callback is not None or not self._is_reload_in_progress:
             self._config_reload_state.report_prepare_result(
@@ -324,9 +331,11 @@ class ConfigReloadApplier:
                 self._is_reload_in_progress,
             )
 
-    def _apply_new_config(self, child: ChildProcessContext, commit: ReloadCommitCallback) -> None:
+    def _apply_new_config(
+        self, process_context: ChildProcessContext, commit: ReloadCommitCallback
+    ) -> None:
         assert self._context_with_new_config is not None
-        child.config, child.policy_bytecode = (
+        process_context.config, process_context.policy_bytecode = (
             self._context_with_new_config.config,
             self._context_with_new_config.policy_bytecode,
         )
@@ -337,7 +346,7 @@ class ConfigReloadApplier:
         )
 
 
-def _prepare_noop_reload(child: ChildProcessContext) -> ReloadCommitCallback:
+def _prepare_noop_reload(process_context: ChildProcessContext) -> ReloadCommitCallback:
     """Prepare a configuration reload in a process that has nothing to rebuild: return a commit
     callback that does nothing.
     """

@@ -16,7 +16,7 @@ MetricSample = list[int]
 def load_metric_samples(path: Path) -> list[MetricSample]:
     """Load the stored samples; return an empty list if the file is missing or invalid."""
     try:
-        found = orjson.loads(path.read_bytes())
-        return [[int(number) for number in item][:4] for item in found if len(item) >= 4]
+        samples = orjson.loads(path.read_bytes())
+        return [[int(number) for number in item][:4] for item in samples if len(item) >= 4]
     except (OSError, ValueError, TypeError):
         return []

@@ -27,30 +27,36 @@ from workers.tables.dialogs import dialog_intervals
 TIMER_C_MARGIN_S: Final = 120  # added to Timer C: the wait after a CANCEL, plus a margin
 
 
-def create_dialog_tracker(child: ChildProcessContext, clock: HybridClock) -> DialogTracker | None:
+def create_dialog_tracker(
+    process_context: ChildProcessContext, clock: HybridClock
+) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
-    table, members = child.tables.dialogs, child.tables.profiles
+    table, members = process_context.tables.dialogs, process_context.tables.profiles
     if table is None or members is None:
         return None
-    table.slabs.writer_number = child.process_row
-    settings = child.config.dialog
-    rules = dialog_rules_from_config(child)
-    divided = gateway_quota_cluster_id(child.config) > 0
-    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, divided)
-    counters = child.tables.process_table.counters(child.process_row)
-    return DialogTracker(DialogStore(table, profiles, rules, clock, counters, child.tables.cluster))
+    table.slabs.writer_number = process_context.process_row
+    settings = process_context.config.dialog
+    rules = dialog_rules_from_config(process_context)
+    uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
+    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, uses_quotas)
+    counters = process_context.tables.process_table.counters(process_context.process_row)
+    return DialogTracker(
+        DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster)
+    )
 
 
-def create_subscription_store(child: ChildProcessContext, clock: HybridClock) -> Subscriptions:
+def create_subscription_store(
+    process_context: ChildProcessContext, clock: HybridClock
+) -> Subscriptions:
     """Create the store of dialog event (BLF) subscriptions; requires dialog tracking."""
-    table, config = child.tables.subscriptions, child.config
+    table, config = process_context.tables.subscriptions, process_context.config
     assert table is not None
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
-def dialog_rules_from_config(child: ChildProcessContext) -> DialogTrackingSettings:
+def dialog_rules_from_config(process_context: ChildProcessContext) -> DialogTrackingSettings:
     """Build the dialog tracking rules from a child process's configuration."""
-    config = child.config
+    config = process_context.config
     nodes = config.is_content_replicated("dialogs"), config.cluster.anycast
     return build_dialog_rules(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
 
@@ -108,9 +114,11 @@ class DialogStateLogger:
         )
 
 
-def enable_dialog_tracking(child: ChildProcessContext, worker: WorkerContext) -> DialogStateLogger:
+def enable_dialog_tracking(
+    process_context: ChildProcessContext, worker: WorkerContext
+) -> DialogStateLogger:
     """Enable dialog tracking in a worker and register its internal message handlers."""
-    tracker = create_dialog_tracker(child, worker.version_clock)
+    tracker = create_dialog_tracker(process_context, worker.version_clock)
     set_dialog_tracker(worker, tracker)
     if tracker is not None:
         bridges = enable_bridging(worker, tracker)
@@ -128,13 +136,13 @@ def enable_dialog_tracking(child: ChildProcessContext, worker: WorkerContext) ->
             add_pickup_branch, worker
         )
         subscriptions = tracker.subscriptions = create_subscription_store(
-            child, worker.version_clock
+            process_context, worker.version_clock
         )
-        notifying = NotifySender(worker, subscriptions)
+        notify_sender = NotifySender(worker, subscriptions)
         worker.internal_message_handlers[int(InternalMessage.NOTIFY)] = (
-            notifying.send_or_queue_notify
+            notify_sender.send_or_queue_notify
         )
         worker.internal_message_handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = (
-            notifying.set_watchers_at_limit
+            notify_sender.set_watchers_at_limit
         )
-    return DialogStateLogger(child.log)
+    return DialogStateLogger(process_context.log)

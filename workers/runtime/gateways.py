@@ -139,31 +139,44 @@ def build_gateway_set_definitions(
     Account settings given for a gateway in any section apply to that gateway in all sets.
     """
     groups: GatewaySetsByName = {}
-    later = table_data.get("later", {})
-    has_tables = any(item.table for item in sets.values())
-    described = [item for group in sets.values() if has_tables for item in group.members.items()]
+    extra_fields = table_data.get("later", {})
+    has_tables = any(gateway_set.table for gateway_set in sets.values())
+    configured_gateways = [
+        gateway_set
+        for group in sets.values()
+        if has_tables
+        for gateway_set in group.members.items()
+    ]
     accounts = {
         name: carrier_account_settings(build_gateway_entry(name, member))
-        for name, member in described
+        for name, member in configured_gateways
     }
-    for title, item in sets.items():
-        options = (item.order, item.probe, item.keep_uri)
-        if not item.table:
-            members = [build_gateway_entry(name, member) for name, member in item.members.items()]
-            groups[title] = GatewaySetDefinition(*options, members=members)
-            continue
-        numbered = table_data.get("groups", {}).get(title, {})
-        if table_data and item.table in TABLES_WITH_ONE_GATEWAY_SET:
-            numbered = numbered or {0: []}  # an empty table still yields a set
-        for number, rows in numbered.items():
-            name = title if item.table in TABLES_WITH_ONE_GATEWAY_SET else f"{title}:{number}"
+    for section_name, gateway_set in sets.items():
+        options = (gateway_set.order, gateway_set.probe, gateway_set.keep_uri)
+        if not gateway_set.table:
             members = [
-                entry._replace(**{**later.get(entry.name, {}), **accounts.get(entry.name, {})})
+                build_gateway_entry(name, member) for name, member in gateway_set.members.items()
+            ]
+            groups[section_name] = GatewaySetDefinition(*options, members=members)
+            continue
+        rows_by_set_id = table_data.get("groups", {}).get(section_name, {})
+        if table_data and gateway_set.table in TABLES_WITH_ONE_GATEWAY_SET:
+            rows_by_set_id = rows_by_set_id or {0: []}  # an empty table still yields a set
+        for set_id, rows in rows_by_set_id.items():
+            name = (
+                section_name
+                if gateway_set.table in TABLES_WITH_ONE_GATEWAY_SET
+                else f"{section_name}:{set_id}"
+            )
+            members = [
+                entry._replace(
+                    **{**extra_fields.get(entry.name, {}), **accounts.get(entry.name, {})}
+                )
                 for entry in (GatewayEntry(*row) for row in rows)
             ]
-            if item.table == DISPATCHER_TABLE:
+            if gateway_set.table == DISPATCHER_TABLE:
                 members.sort(key=lambda entry: entry.priority)
-            groups[name] = GatewaySetDefinition(*options, item.table, int(number), members)
+            groups[name] = GatewaySetDefinition(*options, gateway_set.table, int(set_id), members)
     return groups
 
 
@@ -182,15 +195,15 @@ def carrier_account_settings(entry: GatewayEntry) -> dict[str, Any]:
 def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayEntry:
     """Build a `GatewayEntry` from a gateway defined in the configuration file."""
     user, uri = member.username, parse_uri(member.uri.encode())
-    at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
-    aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
+    default_aor = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
+    aor = member.aor or (f"sip:{user}" if "@" in user else default_aor)
     entry = GatewayEntry(
         name, **{field: getattr(member, field) for field in SETTINGS_COPIED_TO_GATEWAY_ENTRY}
     )
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),
         register=member.register_seconds,
-        registrar=member.registrar or ("" if aor == at_gateway else _aor_domain_uri(aor)),
+        registrar=member.registrar or ("" if aor == default_aor else _aor_domain_uri(aor)),
         aor=aor,
         sources=tuple(map(str, member.sources)),
         contact=member.contact or _build_register_contact(aor, member.our_name, uri),
@@ -237,24 +250,26 @@ def build_gateways(
     )
 
     now = int(time.time())
-    made: dict[
+    gateway_cache: dict[
         tuple[GatewayEntry, bool], Gateway
     ] = {}  # the same gateway may have a prefix in one set only
     sets = {}
     router = None
-    for title, group in source.gateway_sets.items():
+    for set_name, group in source.gateway_sets.items():
         members = []
         for entry in group.members:
-            found = made.get((entry, group.keep_uri))
-            if found is None:
+            gateway = gateway_cache.get((entry, group.keep_uri))
+            if gateway is None:
                 try:
                     row = table.find_or_allocate_row(entry.name.encode(), now)
                 except TableFull:
                     continue
-                found = made[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
-            members.append(found)
-        by_turns = group.database_table == DISPATCHER_TABLE
-        sets[title] = GatewaySet(members, SELECTION_ORDERS_BY_NAME[group.selection_order], by_turns)
+                gateway = gateway_cache[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
+            members.append(gateway)
+        is_dispatcher_set = group.database_table == DISPATCHER_TABLE
+        sets[set_name] = GatewaySet(
+            members, SELECTION_ORDERS_BY_NAME[group.selection_order], is_dispatcher_set
+        )
         if group.database_table == DR_GATEWAYS_TABLE and source.snapshot is not None:
             router = build_dynamic_router(source.snapshot, source.table_data, members, table)
     gateways = Gateways(sets, table, random_float, router)
@@ -306,7 +321,7 @@ def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
     """Decode a JSON list of dynamic routing rules (`dr_rules`), as stored for one routing group and
     number prefix.
     """
-    return [DynamicRoutingRule(*load) for load in orjson.loads(value)]
+    return [DynamicRoutingRule(*fields) for fields in orjson.loads(value)]
 
 
 def register_advertised_hostnames(worker: WorkerContext, gateway_sets: GatewaySetsByName) -> None:
@@ -340,14 +355,14 @@ def is_gateway_enabled(entry: GatewayEntry, state_store: GatewayStateStore | Non
 
     A command's override lasts until the `enabled` value in the definition changes.
     """
-    found = (
+    override = (
         None
         if state_store is None
         else state_store.get(RECORD_KIND_ADMIN_STATE, entry.name.encode())
     )
-    if found is None or len(found.payload) != 2 or found.payload[1] != entry.enabled:
+    if override is None or len(override.payload) != 2 or override.payload[1] != entry.enabled:
         return entry.enabled
-    return found.payload[0] != 0
+    return override.payload[0] != 0
 
 
 def find_outdated_enable_overrides(
@@ -370,16 +385,16 @@ def find_outdated_enable_overrides(
         for item in state_store.records_of_kind(RECORD_KIND_ADMIN_STATE)
         if len(item.payload) == 2
     }
-    found = set()
+    outdated = set()
     for entry in (
         (*unique_gateway_entries(source.gateway_sets), *source.carriers) if commands else ()
     ):
         command = commands.get(entry.name.encode())
         if command is not None and command.payload[1] != entry.enabled:
-            found.add(command)
+            outdated.add(command)
         elif command in previous:
             state_store.remove_state(RECORD_KIND_ADMIN_STATE, entry.name.encode(), now_ms)
-    return found
+    return outdated
 
 
 def set_enabled_override(

@@ -69,86 +69,98 @@ class InternalMessage(enum.IntEnum):
 
 
 def send_internal_message(
-    child: ChildProcessContext, worker: int, message: int, data: bytes
+    process_context: ChildProcessContext, worker: int, message: int, data: bytes
 ) -> bool:
     """Send a message to another process of this node. Return False if its inbox is full.
 
     `worker` is the index of a SIP worker, or `CLUSTERER_PSEUDO_WORKER_INDEX` for the clusterer
     process.
     """
-    if worker == CLUSTERER_PSEUDO_WORKER_INDEX and child.clusterer_mailbox is None:
+    if worker == CLUSTERER_PSEUDO_WORKER_INDEX and process_context.clusterer_mailbox is None:
         return False
-    is_queued = _push_message(child, worker, message, data)
+    is_queued = _push_message(process_context, worker, message, data)
     if not is_queued:
-        count_lost_message(child)
+        count_lost_message(process_context)
     return is_queued
 
 
-def _push_message(child: ChildProcessContext, worker: int, message: int, data: bytes) -> bool:
+def _push_message(
+    process_context: ChildProcessContext, worker: int, message: int, data: bytes
+) -> bool:
     data = message.to_bytes(1, "little") + data
     if worker == CLUSTERER_PSEUDO_WORKER_INDEX:
-        return child.clusterer_mailbox is not None and child.clusterer_mailbox.put(data)
-    return push_and_wake(get_worker_inbox(child, worker), child.inbox_eventfds[worker], data)
+        return (
+            process_context.clusterer_mailbox is not None
+            and process_context.clusterer_mailbox.put(data)
+        )
+    return push_and_wake(
+        get_worker_inbox(process_context, worker), process_context.inbox_eventfds[worker], data
+    )
 
 
-def count_lost_message(child: ChildProcessContext) -> None:
+def count_lost_message(process_context: ChildProcessContext) -> None:
     """Count a message that its recipient's inbox did not accept; the timekeeper logs the count."""
-    child.tables.process_table.counters(child.process_row).add(INBOX_FULL, 1)
+    process_context.tables.process_table.counters(process_context.process_row).add(INBOX_FULL, 1)
 
 
-def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
+def get_worker_inbox(process_context: ChildProcessContext, worker_index: int) -> Inbox:
     """Return the shared-memory inbox of the worker with index `worker_index`.
 
     If that worker was started after this process, the inbox file is mapped on first use.
     """
-    inboxes = child.tables.inboxes
+    inboxes = process_context.tables.inboxes
     inbox = inboxes[worker_index]
     if inbox is None:
-        directory = child.config.node.runtime_dir
+        directory = process_context.config.node.runtime_dir
         inbox = inboxes[worker_index] = Inbox.open_shared(
             str(directory / inbox_file_name(worker_index))
         )
     return inbox
 
 
-def get_draining_calls(child: ChildProcessContext, worker_index: int) -> DrainingWorkerCalls:
+def get_draining_calls(
+    process_context: ChildProcessContext, worker_index: int
+) -> DrainingWorkerCalls:
     """Return the shared-memory set of calls that a draining worker still owns. The file is mapped
     on first use.
     """
-    calls = child.tables.draining_calls[worker_index]
+    calls = process_context.tables.draining_calls[worker_index]
     if calls is None:
-        path = child.config.node.runtime_dir / draining_calls_file_name(worker_index)
-        calls = child.tables.draining_calls[worker_index] = DrainingWorkerCalls.open_shared(
-            str(path)
+        path = process_context.config.node.runtime_dir / draining_calls_file_name(worker_index)
+        calls = process_context.tables.draining_calls[worker_index] = (
+            DrainingWorkerCalls.open_shared(str(path))
         )
     return calls
 
 
-def worker_index_for_call(child: ChildProcessContext, call_id_hash: int) -> int:
+def worker_index_for_call(process_context: ChildProcessContext, call_id_hash: int) -> int:
     """Return the index of the worker that handles the call with this Call-ID hash.
 
     If a draining worker still owns the call, that worker takes precedence.
     """
-    tables = child.tables
+    tables = process_context.tables
     for slot in tables.worker_table.draining_slots():
-        if get_draining_calls(child, slot).contains_call(call_id_hash):
+        if get_draining_calls(process_context, slot).contains_call(call_id_hash):
             return slot
     return tables.shards.owning_worker(call_id_hash)
 
 
 def send_to_worker_of_call(
-    child: ChildProcessContext, call_id: bytes, message: int, data: bytes
+    process_context: ChildProcessContext, call_id: bytes, message: int, data: bytes
 ) -> bool:
     """Send an internal message to the worker that owns a Call-ID; False if its inbox is full."""
     return send_internal_message(
-        child, worker_index_for_call(child, hash_call_id(call_id)), message, data
+        process_context,
+        worker_index_for_call(process_context, hash_call_id(call_id)),
+        message,
+        data,
     )
 
 
-def broadcast_to_workers(child: ChildProcessContext, message: int, data: bytes) -> None:
+def broadcast_to_workers(process_context: ChildProcessContext, message: int, data: bytes) -> None:
     """Send an internal message to every worker that handles calls."""
-    for slot in child.tables.worker_table.active_slots():
-        send_internal_message(child, slot, message, data)
+    for slot in process_context.tables.worker_table.active_slots():
+        send_internal_message(process_context, slot, message, data)
 
 
 class RetryingInboxSender:
@@ -177,14 +189,14 @@ class RetryingInboxSender:
 
     def retry_pending(self, now: float) -> None:
         """Retry the queued messages, preserving the order per worker."""
-        stuck: set[int] = set()
+        blocked_workers: set[int] = set()
         with self._lock:
             for _ in range(len(self.pending_messages)):
-                until, worker, message, data = self.pending_messages.popleft()
-                if until <= now:
+                deadline, worker, message, data = self.pending_messages.popleft()
+                if deadline <= now:
                     count_lost_message(self.process_context)
-                elif worker in stuck or not _push_message(
+                elif worker in blocked_workers or not _push_message(
                     self.process_context, worker, message, data
                 ):
-                    stuck.add(worker)
-                    self.pending_messages.append((until, worker, message, data))
+                    blocked_workers.add(worker)
+                    self.pending_messages.append((deadline, worker, message, data))

@@ -34,8 +34,8 @@ class SharedLogLevels:
         """Set the log level of the process in this process table row, or of all processes if `row`
         is None.
         """
-        for item in range(MAX_PROCESS_TABLE_ROWS) if row is None else (row,):
-            self.levels[item] = level + _UNSIGNED_LOG_LEVEL_BIAS
+        for index in range(MAX_PROCESS_TABLE_ROWS) if row is None else (row,):
+            self.levels[index] = level + _UNSIGNED_LOG_LEVEL_BIAS
 
     def get_level(self, row: int) -> int:
         """Return the numeric log level (OpenSIPS numbering) of the process in this process table

@@ -86,11 +86,13 @@ class Log:
     rate-limited per event.
     """
 
-    def __init__(self, style: LoggerSettings, page: SharedLogLevels, write: LogLineWriter) -> None:
+    def __init__(
+        self, style: LoggerSettings, log_levels: SharedLogLevels, write: LogLineWriter
+    ) -> None:
         self.style = style
         self.dropped_lines = 0  # lines that found the pipe full
         self._reported_dropped_lines = 0
-        self._log_level_by_process = page.levels
+        self._log_level_by_process = log_levels.levels
         self._write = write
         self._rate_limiter = LogRateLimiter()
         self._pid = os.getpid()
@@ -183,14 +185,14 @@ def format_text_log_line(
     timestamp: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
 ) -> bytes:
     """Format a human-readable log line: time, level, process, event, key=value."""
-    words = [
+    parts = [
         timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         level,
         f"{process_label}:",
     ]
-    words.append(_escape_unprintable(event))
-    words.extend(f"{key}={_quote_if_needed(_to_text(value))}" for key, value in fields.items())
-    return _truncate_line(" ".join(words).encode("utf-8", "backslashreplace"))
+    parts.append(_escape_unprintable(event))
+    parts.extend(f"{key}={_quote_if_needed(_to_text(value))}" for key, value in fields.items())
+    return _truncate_line(" ".join(parts).encode("utf-8", "backslashreplace"))
 
 
 def format_json_log_line(
@@ -198,7 +200,7 @@ def format_json_log_line(
 ) -> bytes:
     """Format a log line as one JSON object."""
     process, _, pid = process_label.rpartition("[")
-    head = {
+    common_fields = {
         "time": timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "level": level,
         "process": process,
@@ -206,15 +208,16 @@ def format_json_log_line(
         "event": _to_text(event),
     }
     # shorten the values, because truncated JSON is invalid
-    for show in (_json_value, _truncate_value, _ellipsis_placeholder):
+    for format_value in (_json_value, _truncate_value, _ellipsis_placeholder):
         extra_fields = {
-            f"{key}_" if key in head else key: show(value) for key, value in fields.items()
+            f"{key}_" if key in common_fields else key: format_value(value)
+            for key, value in fields.items()
         }
-        text = terminal_safe_json(orjson.dumps(head | extra_fields))
+        text = terminal_safe_json(orjson.dumps(common_fields | extra_fields))
         if len(text) < MAX_LINE_BYTES:
             return text + b"\n"
-        head["event"] = _truncate_value(event)
-    return terminal_safe_json(orjson.dumps(head)) + b"\n"
+        common_fields["event"] = _truncate_value(event)
+    return terminal_safe_json(orjson.dumps(common_fields)) + b"\n"
 
 
 def _truncate_value(value: object) -> object:
@@ -244,10 +247,10 @@ def _escape_unprintable(text: str) -> str:
 
 
 def _quote_if_needed(text: str) -> str:
-    plain = _escape_unprintable(text.replace("\\", "\\\\"))
-    if plain and not any(c in ' "=' for c in plain):
-        return plain
-    return '"' + plain.replace('"', '\\"') + '"'
+    escaped = _escape_unprintable(text.replace("\\", "\\\\"))
+    if escaped and not any(c in ' "=' for c in escaped):
+        return escaped
+    return '"' + escaped.replace('"', '\\"') + '"'
 
 
 def _truncate_line(line: bytes) -> bytes:
@@ -337,15 +340,15 @@ class LogSink:
             while self._unwritten_bytes:
                 chunk = bytes(self._unwritten_bytes[:65_536])
                 try:
-                    taken = self._send(chunk)
+                    written = self._send(chunk)
                 except BlockingIOError:
                     raise
                 except OSError as error:
                     if error.errno in TRANSIENT_WRITE_ERRNOS:
                         return
-                    taken = len(chunk)  # the reader is gone, so the error cannot be reported
+                    written = len(chunk)  # the reader is gone, so the error cannot be reported
                     self.dropped_lines += chunk.count(b"\n")
-                del self._unwritten_bytes[:taken]
+                del self._unwritten_bytes[:written]
 
     def _send(self, chunk: bytes) -> int:
         if self._socket is not None:

@@ -26,16 +26,16 @@ def build_media_relay_sets(
 
     Each entry's `uri` is the relay's ng protocol address.
     """
-    found: MediaRelaySets = {}
+    relay_sets: MediaRelaySets = {}
     stored = table_data.get(RTPENGINE_ROWS_SNAPSHOT_KEY, ()) if settings.table else ()
-    for described in (*settings.rtpengine, *stored):
-        number, _, engine = described.rpartition(RELAY_SET_SEPARATOR)
-        address, _, weight = engine.partition("=")
-        members = found.setdefault(int(number or 0), [])
+    for spec in (*settings.rtpengine, *stored):
+        set_id, _, relay = spec.rpartition(RELAY_SET_SEPARATOR)
+        address, _, weight = relay.partition("=")
+        members = relay_sets.setdefault(int(set_id or 0), [])
         if address not in {member.uri for member in members}:
             entry = GatewayEntry(f"rtpengine {address}", address, weight=int(weight or 1))
             members.append(entry)
-    return dict(sorted(found.items()))
+    return dict(sorted(relay_sets.items()))
 
 
 def iter_media_relays(sets: MediaRelaySets) -> Iterator[GatewayEntry]:
@@ -48,12 +48,12 @@ def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int,
     refers to the relay's state in shared memory.
     """
     members: dict[int, list[Gateway]] = {}
-    for number, entries in sets.items():
+    for set_id, entries in sets.items():
         for entry in entries:
             with suppress(TableFull):
                 row = table.find_or_allocate_row(entry.name.encode(), int(time.time()))
                 gateway = Gateway(entry._replace(name=entry.uri), row)
-                members.setdefault(number, []).append(gateway)
+                members.setdefault(set_id, []).append(gateway)
     return members
 
 
@@ -96,9 +96,9 @@ def set_relay_enabled_in_all_sets(
 ) -> None:
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
     set_enabled_override(entry, enabled, state_store, now_ms)
-    for number in sets:
+    for set_id in sets:
         state_store.remove_state(
-            RECORD_KIND_ADMIN_STATE, _relay_override_key(number, entry), now_ms
+            RECORD_KIND_ADMIN_STATE, _relay_override_key(set_id, entry), now_ms
         )
 
 

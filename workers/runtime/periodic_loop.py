@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def run_periodic_loop(
-    child: ChildProcessContext, tick: Callable[[float, int], int], *eventfds: int
+    process_context: ChildProcessContext, tick: Callable[[float, int], int], *eventfds: int
 ) -> int:
     """Call `tick` repeatedly until the process is told to stop; return the exit code.
 
@@ -22,14 +22,14 @@ def run_periodic_loop(
     next call. It is called earlier if the process's wake-up eventfd or one in `eventfds` is
     signalled.
     """
-    poll, wakeup = select.poll(), EventfdWakeupListener(child.wakeup_fd, *eventfds)
-    for fd in (child.stop_fd, child.supervisor_liveness_fd, wakeup.fileno()):
+    poll, wakeup = select.poll(), EventfdWakeupListener(process_context.wakeup_fd, *eventfds)
+    for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd, wakeup.fileno()):
         poll.register(fd, select.POLLIN)
     while True:
-        child.heartbeat()
+        process_context.heartbeat()
         wait_ms = tick(time.monotonic(), time.time_ns() // 1_000_000)
-        child.change_ring_reader_waker.wake()
-        ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * child.max_sleep_s)))]
+        process_context.change_ring_reader_waker.wake()
+        ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * process_context.max_sleep_s)))]
         if ready == [wakeup.fileno()]:
             wakeup.clear_wakeup()
         elif ready:

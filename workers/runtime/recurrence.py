@@ -103,9 +103,9 @@ class TimerecFlagUpdater:
                 parse_timerec(item) for item in source.table_data["times"]
             ]
         now = datetime.fromtimestamp(wall, UTC)
-        for number, is_active_at in enumerate(self._time_condition_predicates):
-            if source.snapshot.is_time_window_active(number) != is_active_at(now):
-                source.snapshot.set_time_window_active(number, is_active_at(now))
+        for index, is_active_at in enumerate(self._time_condition_predicates):
+            if source.snapshot.is_time_window_active(index) != is_active_at(now):
+                source.snapshot.set_time_window_active(index, is_active_at(now))
 
 
 def parse_timerec(text: str) -> TimePredicate:
@@ -126,15 +126,15 @@ def _tokenize_timerec(text: str) -> list[str]:
     A / inside a time zone name, such as Europe/Berlin, is not an operator.
     """
     tokens: list[str] = []
-    word = ""
-    for index, letter in enumerate(text):
-        zone = letter == "/" and "|" not in word and word.strip()[:1].isalpha()
-        if letter in "&/!()" and not zone:
-            tokens += [word, letter] if word.strip() else [letter]
-            word = ""
+    token = ""
+    for index, character in enumerate(text):
+        zone = character == "/" and "|" not in token and token.strip()[:1].isalpha()
+        if character in "&/!()" and not zone:
+            tokens += [token, character] if token.strip() else [character]
+            token = ""
         else:
-            word += text[index]
-    return [*tokens, word] if word.strip() else tokens
+            token += text[index]
+    return [*tokens, token] if token.strip() else tokens
 
 
 def _parse_or_expression(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
@@ -191,27 +191,30 @@ def _parse_recurrence(text: str) -> TimePredicate:
             raise ValueError("it has no dtstart")
         if any(parts[4:]):
             raise ValueError("it has no freq: DAILY, WEEKLY, MONTHLY or YEARLY")
-        until = end if length is None else start + length
-        return lambda now: start <= now and (until is None or now < until)
+        first_end = end if length is None else start + length
+        return lambda now: start <= now and (first_end is None or now < first_end)
     if length is None and end is not None:
         length = end - start
     period = _enclosing_calendar_period(parts[3:])
-    begins, ends, days = _CALENDAR_PERIOD_BOUNDS[period]
-    begin = start
-    is_whole = length >= timedelta(days=days) if length else parsed_start is None
-    if is_whole or (parsed_start is None and period == DAILY):
-        begin, length = start + begins, timedelta(days=7) if period == WEEKLY else None
-    last = _make_latest_occurrence_finder(
-        _build_rrule(begin, parts[3:]), begin, _parse_frequency(parts[3]), _parse_interval(parts[5])
+    start_offset, end_offset, days = _CALENDAR_PERIOD_BOUNDS[period]
+    rule_start = start
+    covers_period = length >= timedelta(days=days) if length else parsed_start is None
+    if covers_period or (parsed_start is None and period == DAILY):
+        rule_start, length = start + start_offset, timedelta(days=7) if period == WEEKLY else None
+    latest_occurrence = _make_latest_occurrence_finder(
+        _build_rrule(rule_start, parts[3:]),
+        rule_start,
+        _parse_frequency(parts[3]),
+        _parse_interval(parts[5]),
     )
 
-    def holds(now: datetime) -> bool:
-        began = last(int(now.timestamp()) // 60)
-        if began is None or not max(began, start) <= now:
+    def is_active_at(now: datetime) -> bool:
+        occurrence_start = latest_occurrence(int(now.timestamp()) // 60)
+        if occurrence_start is None or not max(occurrence_start, start) <= now:
             return False
-        return now < began + (ends if length is None else length)
+        return now < occurrence_start + (end_offset if length is None else length)
 
-    return holds
+    return is_active_at
 
 
 def _enclosing_calendar_period(parts: list[str]) -> Any:
@@ -222,10 +225,10 @@ def _enclosing_calendar_period(parts: list[str]) -> Any:
     result is DAILY. If they select only months, a yearly frequency becomes MONTHLY.
     """
     frequency, _, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
-    chosen = _parse_frequency(frequency)
+    rrule_frequency = _parse_frequency(frequency)
     if byday or bymonthday or byyearday or byweekno:
         return DAILY
-    return max(chosen, MONTHLY) if bymonth else chosen
+    return max(rrule_frequency, MONTHLY) if bymonth else rrule_frequency
 
 
 def _make_latest_occurrence_finder(
@@ -242,27 +245,29 @@ def _make_latest_occurrence_finder(
     otherwise keep searching for a day that the interval always skips.
     """
     # For a date such as 30 February, rrule searches until the year 9999, so start close to it.
-    late = start.replace(year=_FAR_FUTURE_LEAP_YEAR, tzinfo=None)
-    if next(iter(rule.replace(dtstart=late, until=None)), None) is None:
+    far_future_start = start.replace(year=_FAR_FUTURE_LEAP_YEAR, tzinfo=None)
+    if next(iter(rule.replace(dtstart=far_future_start, until=None)), None) is None:
         return lambda _: None
-    step, number = (
+    step, period_number = (
         _PERIOD_LENGTH_BY_FREQUENCY.get(frequency),
         _PERIOD_NUMBER_FUNC_BY_FREQUENCY[frequency],
     )
 
     @lru_cache(maxsize=1)
-    def last(minute: int) -> datetime | None:
-        moment = datetime.fromtimestamp(60 * minute + 59, UTC).astimezone(start.tzinfo)
-        near = rule
-        if step is not None and moment - start > step:
-            near = rule.replace(dtstart=start + ((moment - start) // step - 1) * step)
-        begins: list[datetime] = near.between(start, moment, inc=True)
-        due = (
-            begin for begin in reversed(begins) if (number(begin) - number(start)) % interval == 0
+    def latest_occurrence(minute: int) -> datetime | None:
+        now = datetime.fromtimestamp(60 * minute + 59, UTC).astimezone(start.tzinfo)
+        nearby_rule = rule
+        if step is not None and now - start > step:
+            nearby_rule = rule.replace(dtstart=start + ((now - start) // step - 1) * step)
+        occurrences: list[datetime] = nearby_rule.between(start, now, inc=True)
+        matching = (
+            occurrence
+            for occurrence in reversed(occurrences)
+            if (period_number(occurrence) - period_number(start)) % interval == 0
         )
-        return next(due, None)
+        return next(matching, None)
 
-    return last
+    return latest_occurrence
 
 
 def _parse_frequency(name: str) -> Any:
@@ -273,10 +278,10 @@ def _parse_frequency(name: str) -> Any:
 
 def _build_rrule(start: datetime, parts: list[str]) -> rrule:
     frequency, until, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
-    chosen = _parse_frequency(frequency)
-    period_name = "year" if chosen == YEARLY and not bymonth else "month"
+    rrule_frequency = _parse_frequency(frequency)
+    period_name = "year" if rrule_frequency == YEARLY and not bymonth else "month"
     return rrule(
-        chosen,
+        rrule_frequency,
         dtstart=start,
         until=_parse_datetime(until, start.tzinfo),
         byweekday=[_parse_weekday(part, period_name) for part in byday.split(",")]
@@ -320,11 +325,11 @@ def _parse_datetime(text: str, zone: tzinfo | None) -> datetime | None:
         return None
     if not _DATETIME_PATTERN.fullmatch(text):
         raise ValueError(f"{text!r} is not a valid time: write 20270131T080000")
-    shape = "%Y%m%dT%H%M%S" if "T" in text.upper() else "%Y%m%d"
-    moment = datetime.strptime(text.upper().rstrip("Z"), shape)
+    time_format = "%Y%m%dT%H%M%S" if "T" in text.upper() else "%Y%m%d"
+    parsed = datetime.strptime(text.upper().rstrip("Z"), time_format)
     if text[-1:].upper() == "Z":
-        return moment.replace(tzinfo=UTC)
-    return moment.replace(tzinfo=zone)
+        return parsed.replace(tzinfo=UTC)
+    return parsed.replace(tzinfo=zone)
 
 
 def _parse_duration(text: str) -> timedelta:

@@ -60,7 +60,7 @@ UNAVAILABLE_RESULT: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
 def wait_for_storage_ready(
-    child: ChildProcessContext, seconds: float = STORAGE_READY_TIMEOUT_S
+    process_context: ChildProcessContext, seconds: float = STORAGE_READY_TIMEOUT_S
 ) -> None:
     """Delay a worker's startup until the storage process is ready to answer queries.
 
@@ -71,34 +71,35 @@ def wait_for_storage_ready(
     A worker that replaces a crashed one does not wait, because it must continue that worker's
     calls.
     """
-    if child.predecessor_last_heartbeat_at:
+    if process_context.predecessor_last_heartbeat_at:
         return
-    ended = select.poll()
-    for fd in (child.stop_fd, child.supervisor_liveness_fd):
-        ended.register(fd, select.POLLIN)
-    until = time.monotonic() + seconds
+    stop_poller = select.poll()
+    for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
+        stop_poller.register(fd, select.POLLIN)
+    deadline = time.monotonic() + seconds
     while (
-        child.config.needs_storage_process
-        and not _is_storage_ready(child)
-        and time.monotonic() < until
+        process_context.config.needs_storage_process
+        and not _is_storage_ready(process_context)
+        and time.monotonic() < deadline
     ):
-        if ended.poll(STORAGE_READY_POLL_INTERVAL_MS):
+        if stop_poller.poll(STORAGE_READY_POLL_INTERVAL_MS):
             return
 
 
-def _is_storage_ready(child: ChildProcessContext) -> bool:
-    text = child.tables.storage_status.read()
-    if not text or child.tables.location.count:
+def _is_storage_ready(process_context: ChildProcessContext) -> bool:
+    text = process_context.tables.storage_status.read()
+    if not text or process_context.tables.location.count:
         return bool(text)
     status = orjson.loads(text)
-    is_away = all(database["state"] == "down" for database in status["databases"])
-    return is_away or status["loaded"] or LOCATION in status["tables"]
+    is_all_down = all(database["state"] == "down" for database in status["databases"])
+    return is_all_down or status["loaded"] or LOCATION in status["tables"]
 
 
-def storage_mailbox(child: ChildProcessContext) -> Mailbox:
+def storage_mailbox(process_context: ChildProcessContext) -> Mailbox:
     """Return the mailbox in which the storage process receives queries."""
     return Mailbox(
-        child.tables.storage_queries, child.change_reader_eventfds[STORAGE_CHANGE_READER]
+        process_context.tables.storage_queries,
+        process_context.change_reader_eventfds[STORAGE_CHANGE_READER],
     )
 
 
@@ -167,9 +168,9 @@ class StorageClient:
         """Put a query into the storage mailbox; retry shortly if it is full."""
         wake_fd = self.process_context.change_reader_eventfds[STORAGE_CHANGE_READER]
         if not push_and_wake(self.process_context.tables.storage_queries, wake_fd, message):
-            again = StorageQueryRetryTimer(self, message, pending)
+            retry_timer = StorageQueryRetryTimer(self, message, pending)
             self.worker.transaction_layer.timers.start(
-                self.worker.now, QUERY_RESEND_DELAY_S, again, 0
+                self.worker.now, QUERY_RESEND_DELAY_S, retry_timer, 0
             )
 
     def on_result_part(self, data: bytes) -> None:
@@ -192,12 +193,12 @@ class StorageClient:
         The oldest are discarded first.
         """
         while self.in_flight_queries:
-            number = next(iter(self.in_flight_queries))
-            in_flight = self.in_flight_queries[number]
-            is_kept = (
+            query_id = next(iter(self.in_flight_queries))
+            in_flight = self.in_flight_queries[query_id]
+            is_still_useful = (
                 self.worker.now < in_flight.expires_at
                 and len(self.in_flight_queries) <= MAX_IN_FLIGHT_QUERIES
             )
-            if is_kept or not in_flight.result_future.is_done:
+            if is_still_useful or not in_flight.result_future.is_done:
                 return
-            del self.in_flight_queries[number]
+            del self.in_flight_queries[query_id]

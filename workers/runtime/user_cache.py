@@ -65,44 +65,46 @@ def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
     ]
 
 
-def get_subscriber_cache(child: ChildProcessContext, tables: AccessControlTables) -> UserCache:
+def get_subscriber_cache(
+    process_context: ChildProcessContext, tables: AccessControlTables
+) -> UserCache:
     """Return the subscriber lookup cache that all workers share."""
-    return build_query_cache(child.config.auth, tables)
+    return build_query_cache(process_context.config.auth, tables)
 
 
-def clear_subscriber_cache(child: ChildProcessContext, cache: UserCache) -> None:
+def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCache) -> None:
     """Clear the subscriber cache, so that the next request queries the database."""
     for rows in iter_batches(cache.table.scan, CACHE_ENTRIES_PER_SCAN_BATCH):
         for key, _ in rows:
             cache.invalidate(key)
-        child.heartbeat()
+        process_context.heartbeat()
 
 
 def invalidate_peer_credentials(
-    child: ChildProcessContext, user: str, realm: str, is_removed: bool, table: str = ""
+    process_context: ChildProcessContext, user: str, realm: str, is_removed: bool, table: str = ""
 ) -> bool:
     """Tell all peers to drop cached credentials; return False if the clusterer is overloaded."""
-    if child.clusterer_mailbox is None:
+    if process_context.clusterer_mailbox is None:
         return True
     body = orjson.dumps(tuple(CredentialInvalidation(user, realm, is_removed, wall_ms(), table)))
     return send_internal_message(
-        child, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.INVALIDATE_CREDENTIALS, body
+        process_context, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.INVALIDATE_CREDENTIALS, body
     )
 
 
 def apply_credential_invalidation(
-    child: ChildProcessContext, invalidation: CredentialInvalidation
+    process_context: ChildProcessContext, invalidation: CredentialInvalidation
 ) -> None:
     """Remove the credentials that another node has invalidated from this node's cache."""
-    tables, config = child.tables.access_tables, child.config
+    tables, config = process_context.tables.access_tables, process_context.config
     if tables is None:
         return
     if invalidation.table_to_reload:
-        _request_reload(child, invalidation.table_to_reload)
+        _request_reload(process_context, invalidation.table_to_reload)
         return
-    cache = get_subscriber_cache(child, tables)
+    cache = get_subscriber_cache(process_context, tables)
     if not invalidation.user:
-        clear_subscriber_cache(child, cache)
+        clear_subscriber_cache(process_context, cache)
         return
     for key in subscriber_cache_keys(config, invalidation.user, invalidation.realm):
         cache.invalidate(key)
@@ -123,20 +125,22 @@ def apply_credential_invalidation(
             )
 
 
-def _request_reload(child: ChildProcessContext, table: str) -> None:
+def _request_reload(process_context: ChildProcessContext, table: str) -> None:
     """Start reloading the domain, address or routing table after another node has changed it.
 
     If both nodes use the same database, this node's copy in memory would otherwise be outdated.
     """
     if table in SHARED_LIST_ID_BY_TABLE:
-        worker = child.tables.shards.owning_worker(0)  # any active worker will do
+        worker = process_context.tables.shards.owning_worker(0)  # any active worker will do
         send_internal_message(
-            child,
+            process_context,
             worker,
             InternalMessage.RELOAD_CACHED_TABLE,
             bytes((SHARED_LIST_ID_BY_TABLE[table],)),
         )
-    elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in child.config.gateways.values()):
+    elif any(
+        gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()
+    ):
         query = StorageQuery(QueryKind.GATEWAYS, 0, 0, [])
-        if not storage_mailbox(child).put(encode_storage_query(query)):
-            count_lost_message(child)
+        if not storage_mailbox(process_context).put(encode_storage_query(query)):
+            count_lost_message(process_context)

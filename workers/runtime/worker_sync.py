@@ -20,7 +20,7 @@ WORKER_CONFIRMATION_TIMEOUT_S: Final = 5.0
 SYNC_REQUEST_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
-def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
+def sync_workers(process_context: ChildProcessContext, message: InternalMessage) -> None:
     """Ask all workers to apply the latest database tables or gateways, and wait until they have.
 
     `message` selects whether they apply the tables or the gateways.
@@ -29,21 +29,21 @@ def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
     replacement loads the tables when it starts. Or it may run an older program version, whose
     periodic check finds the new tables before the timeout.
     """
-    waiting = set(child.tables.worker_table.active_slots())
+    waiting = set(process_context.tables.worker_table.active_slots())
     deadline = time.monotonic() + WORKER_CONFIRMATION_TIMEOUT_S
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("")  # the kernel assigns an abstract address
         receiver.settimeout(SYNC_REQUEST_RESEND_INTERVAL_S)
         while waiting and time.monotonic() < deadline:
             for slot in waiting:
-                send_internal_message(child, slot, message, receiver.getsockname())
+                send_internal_message(process_context, slot, message, receiver.getsockname())
             with suppress(TimeoutError):
                 while waiting:
                     waiting.discard(int.from_bytes(receiver.recv(2), "little"))
-            waiting &= set(child.tables.worker_table.active_slots())
+            waiting &= set(process_context.tables.worker_table.active_slots())
 
 
-def confirm_sync(child: ChildProcessContext, address: bytes) -> None:
+def confirm_sync(process_context: ChildProcessContext, address: bytes) -> None:
     """Confirm to the requesting process that this worker now uses the latest database tables or
     gateways.
 
@@ -51,4 +51,4 @@ def confirm_sync(child: ChildProcessContext, address: bytes) -> None:
     """
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
     with suppress(OSError), socket.socket(socket.AF_UNIX, kind) as sender:
-        sender.sendto(child.index.to_bytes(2, "little"), address)
+        sender.sendto(process_context.index.to_bytes(2, "little"), address)

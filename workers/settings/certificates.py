@@ -90,39 +90,39 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
             for start, label in _DER_SIGNATURES
             if start.match(data)
         ][:1]
-    found = []
+    blocks = []
     for label, body in _PEM_BLOCK.findall(text):
         if ":" in body:  # headers mean that the block is encrypted (RFC 1421)
-            found.append((ENCRYPTED_KEY_LABEL, b""))
+            blocks.append((ENCRYPTED_KEY_LABEL, b""))
             continue
         try:
-            inside = b64decode(_PEM_WHITESPACE_PATTERN.sub("", body), validate=True)
+            der = b64decode(_PEM_WHITESPACE_PATTERN.sub("", body), validate=True)
         except ValueError:
             raise CertificateError(
                 f"{path} has a corrupt {label} block: copy the file again."
             ) from None
-        found.append(
-            ("CERTIFICATE", _first_der_element(inside))
+        blocks.append(
+            ("CERTIFICATE", _first_der_element(der))
             if label in CERTIFICATE_LABELS
-            else (label, inside)
+            else (label, der)
         )
-    if text.count("-----BEGIN ") > len(found):
+    if text.count("-----BEGIN ") > len(blocks):
         raise CertificateError(f"{path} is truncated: an END line is missing.")
-    return found
+    return blocks
 
 
 def _first_der_element(data: bytes) -> bytes:
     """Return the first DER element, without trailing data added by OpenSSL or an editor."""
-    size, head = int.from_bytes(data[1:2], "big"), 2
+    size, header_bytes = int.from_bytes(data[1:2], "big"), 2
     if size & 128:
-        head += size & 127
-        size = int.from_bytes(data[2:head], "big")
-    return data[: head + size]
+        header_bytes += size & 127
+        size = int.from_bytes(data[2:header_bytes], "big")
+    return data[: header_bytes + size]
 
 
 def _encode_pem(label: str, data: bytes) -> bytes:
     lines = b64encode(data)
-    body = b"\n".join(lines[at : at + 64] for at in range(0, len(lines), 64))
+    body = b"\n".join(lines[offset : offset + 64] for offset in range(0, len(lines), 64))
     name = label.encode()
     return b"-----BEGIN %b-----\n%b\n-----END %b-----\n" % (name, body, name)
 
@@ -130,14 +130,14 @@ def _encode_pem(label: str, data: bytes) -> bytes:
 def _read_certificates(path: Path) -> list[bytes]:
     """Return a file's certificates in DER. Raise CertificateError if it contains none."""
     blocks = _read_pem_blocks(path)
-    found = dict.fromkeys(data for label, data in blocks if label == "CERTIFICATE")
-    if found:
-        return list(found)
+    certificates = dict.fromkeys(data for label, data in blocks if label == "CERTIFICATE")
+    if certificates:
+        return list(certificates)
     for label, _ in blocks:
         if label in NON_CERTIFICATE_HINTS:
             raise CertificateError(f"{path} is {NON_CERTIFICATE_HINTS[label]}.")
-    but = ", but a private key" if any("KEY" in label for label, _ in blocks) else ""
-    raise CertificateError(f"{path} is not a PEM certificate{but}.")
+    key_note = ", but a private key" if any("KEY" in label for label, _ in blocks) else ""
+    raise CertificateError(f"{path} is not a PEM certificate{key_note}.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,9 +171,9 @@ class CertificateKeyPair:
                     f"{key or certificate} is protected by a passphrase: store the key without one."
                 )
                 continue
-            for first in chain:
-                others = (item for item in chain if item is not first)
-                pair = cls(certificate, (first, *others), _encode_pem(label, data))
+            for leaf in chain:
+                others = (item for item in chain if item is not leaf)
+                pair = cls(certificate, (leaf, *others), _encode_pem(label, data))
                 try:
                     pair.load_into_context(_permissive_context(ssl.PROTOCOL_TLS_SERVER))
                 except CertificateError as error:
@@ -193,12 +193,14 @@ class CertificateKeyPair:
 
     def with_sorted_chain(self, issuer: Any) -> CertificateKeyPair:
         """Return a copy with each certificate before its issuer, as old phones require."""
-        left = {item: _subject_and_issuer(item) for item in self.chain[1:]}
+        unsorted = {item: _subject_and_issuer(item) for item in self.chain[1:]}
         chain = [self.chain[0]]
-        while found := next((item for item, names in left.items() if names[0] == issuer), None):
-            chain.append(found)
-            issuer = left.pop(found)[1]
-        return replace(self, chain=(*chain, *left))
+        while next_issuer := next(
+            (item for item, names in unsorted.items() if names[0] == issuer), None
+        ):
+            chain.append(next_issuer)
+            issuer = unsorted.pop(next_issuer)[1]
+        return replace(self, chain=(*chain, *unsorted))
 
 
 def _subject_and_issuer(authority: bytes) -> tuple[Any, Any]:
@@ -259,28 +261,31 @@ def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
     client.maximum_version = ssl.TLSVersion.TLSv1_2  # TLS 1.2 cipher names reveal the key type
     try:
         client.load_verify_locations(cadata=b"".join(pair.chain))
-        shown = handshake_in_memory(server, client)
+        client_end = handshake_in_memory(server, client)
     except ssl.SSLError as error:
         raise CertificateError(f"{pair.path} {_describe_ssl_error(error)}.") from None
-    details: dict[str, Any] = shown.getpeercert() or {}
+    details: dict[str, Any] = client_end.getpeercert() or {}
     names = [value for kind, value in details.get("subjectAltName", ()) if kind == "DNS"]
     if not names:
         subject = (pair for part in details.get("subject", ()) for pair in part)
         names = [value for kind, value in subject if kind == "commonName"]
-    cipher = shown.cipher()
+    cipher = client_end.cipher()
     is_rsa = cipher is not None and "ECDSA" not in cipher[0]
-    begins_at, ends_at = (
+    not_before, not_after = (
         ssl.cert_time_to_seconds(details[key]) for key in ("notBefore", "notAfter")
     )
     return CertificateInfo(
-        tuple(map(str.lower, names)), begins_at, ends_at, is_rsa, details["issuer"]
+        tuple(map(str.lower, names)), not_before, not_after, is_rsa, details["issuer"]
     )
 
 
 def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
     """Run a TLS handshake between two contexts in memory and return the client end."""
-    to_server, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [client.wrap_bio(back, to_server), server.wrap_bio(to_server, back, server_side=True)]
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = [
+        client.wrap_bio(to_client, to_server),
+        server.wrap_bio(to_server, to_client, server_side=True),
+    ]
     waiting = list(ends)
     while waiting:
         for end in list(waiting):
@@ -301,7 +306,7 @@ class TlsContexts:
             for certificate_pair in settings.certificate_pairs
         ]
         self.certificate_infos = [_inspect_certificate(pair) for pair in pairs]
-        issuers = (facts.issuer for facts in self.certificate_infos)
+        issuers = (info.issuer for info in self.certificate_infos)
         self.key_pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
         self.server = None
         if self.key_pairs:
@@ -310,14 +315,14 @@ class TlsContexts:
                 or self.key_pairs[:1]
             )
             self.server = self._server_context(settings, default_pairs)
-        names = dict.fromkeys(name for facts in self.certificate_infos for name in facts.host_names)
+        names = dict.fromkeys(name for info in self.certificate_infos for name in info.host_names)
         self.contexts_by_host_name = {
             name: self._server_context(settings, self._key_pairs_for_host_names(name))
             for name in names
         }
         if (
             self.server is not None
-            and len({facts.host_names for facts in self.certificate_infos}) > 1
+            and len({info.host_names for info in self.certificate_infos}) > 1
         ):
             self.server.sni_callback = self._on_sni
         self.client = _client_context(settings, self.key_pairs)
@@ -326,8 +331,8 @@ class TlsContexts:
         """Return the key pairs whose certificates cover any of the given host names, such as one
         RSA and one ECDSA pair.
         """
-        shown = zip(self.key_pairs, self.certificate_infos, strict=True)
-        return [pair for pair, facts in shown if not {*names}.isdisjoint(facts.host_names)]
+        pairs_with_info = zip(self.key_pairs, self.certificate_infos, strict=True)
+        return [pair for pair, info in pairs_with_info if not {*names}.isdisjoint(info.host_names)]
 
     def _server_context(
         self, settings: TlsSettings, pairs: list[CertificateKeyPair]
@@ -336,8 +341,10 @@ class TlsContexts:
         # Resuming with a TLS 1.3 ticket costs as much as a full ECDSA handshake, and issuing a
         # ticket an eighth of that. RSA handshakes cost more, so they get a ticket: one, because a
         # phone has one connection.
-        shown = zip(self.key_pairs, self.certificate_infos, strict=True)
-        context.num_tickets = int(all(facts.is_rsa for pair, facts in shown if pair in pairs))
+        pairs_with_info = zip(self.key_pairs, self.certificate_infos, strict=True)
+        context.num_tickets = int(
+            all(info.is_rsa for pair, info in pairs_with_info if pair in pairs)
+        )
         _set_ciphers_and_version(context, settings)
         for pair in reversed(pairs):  # the last one loaded of each key type wins
             pair.load_into_context(context)
@@ -352,37 +359,41 @@ class TlsContexts:
         if name is None:
             return
         lower_name = name.lower()
-        found = self.contexts_by_host_name.get(lower_name) or self.contexts_by_host_name.get(
+        host_context = self.contexts_by_host_name.get(lower_name) or self.contexts_by_host_name.get(
             "*." + lower_name.partition(".")[2]
         )
-        if found is not None:
-            connection.context = found
+        if host_context is not None:
+            connection.context = host_context
 
     @property
     def server_contexts(self) -> list[ssl.SSLContext]:
         """All server-side SSL contexts: the default one and one per host name."""
-        first = [] if self.server is None else [self.server]
-        return [*first, *self.contexts_by_host_name.values()]
+        default = [] if self.server is None else [self.server]
+        return [*default, *self.contexts_by_host_name.values()]
 
     @property
     def days_until_expiry(self) -> int:
         """Whole days until the first certificate expires, or 0 if one has expired."""
-        left = min((facts.not_after for facts in self.certificate_infos), default=0.0) - time.time()
-        return max(int(left // DAY_S), 0)
+        remaining_s = (
+            min((info.not_after for info in self.certificate_infos), default=0.0) - time.time()
+        )
+        return max(int(remaining_s // DAY_S), 0)
 
     def validity_warnings(self, now: float) -> Iterator[str]:
         """Yield warnings for certificates that are not yet valid, expired or about to expire."""
-        for pair, facts in zip(self.key_pairs, self.certificate_infos, strict=True):
-            begins, ends = (
-                time.strftime("%Y-%m-%d", time.gmtime(at))
-                for at in (facts.not_before, facts.not_after)
+        for pair, info in zip(self.key_pairs, self.certificate_infos, strict=True):
+            valid_from, valid_until = (
+                time.strftime("%Y-%m-%d", time.gmtime(timestamp))
+                for timestamp in (info.not_before, info.not_after)
             )
-            if now < facts.not_before:
-                yield (f"{pair.path} is not valid before {begins}: clients reject it until then")
-            elif now >= facts.not_after:
-                yield f"{pair.path} expired on {ends}: clients reject it"
-            elif facts.not_after - now < EXPIRY_WARNING_DAYS * DAY_S:
-                yield f"{pair.path} expires on {ends}"
+            if now < info.not_before:
+                yield (
+                    f"{pair.path} is not valid before {valid_from}: clients reject it until then"
+                )
+            elif now >= info.not_after:
+                yield f"{pair.path} expired on {valid_until}: clients reject it"
+            elif info.not_after - now < EXPIRY_WARNING_DAYS * DAY_S:
+                yield f"{pair.path} expires on {valid_until}"
 
 
 def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> ssl.SSLContext:
@@ -400,14 +411,14 @@ def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> s
 
 def _read_ca_certificates(path: Path) -> bytes:
     """Return a CA file's certificates in DER. Raise CertificateError if OpenSSL rejects them."""
-    found = b"".join(_read_certificates(path))
+    certificates = b"".join(_read_certificates(path))
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=found)
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificates)
     except (ssl.SSLError, ValueError):
         raise CertificateError(
             f"{path} has a corrupt CERTIFICATE block: copy the file again."
         ) from None
-    return found
+    return certificates
 
 
 def _set_ciphers_and_version(context: ssl.SSLContext, settings: TlsSettings) -> None:

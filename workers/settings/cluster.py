@@ -65,14 +65,14 @@ def is_zeromq_curve_key(text: str) -> bool:
     """Return True if the text is a CURVE key: 32 bytes in Z85 encoding."""
     if len(text) != _Z85_KEY_LENGTH or not set(text) <= set(_Z85_ALPHABET):
         return False
-    groups = (text[at : at + 5] for at in range(0, _Z85_KEY_LENGTH, 5))
+    groups = (text[offset : offset + 5] for offset in range(0, _Z85_KEY_LENGTH, 5))
     return all(_decode_z85_group(group) < 2**32 for group in groups)
 
 
 def _decode_z85_group(group: str) -> int:
     value = 0
-    for letter in group:
-        value = value * 85 + _Z85_ALPHABET.index(letter)
+    for character in group:
+        value = value * 85 + _Z85_ALPHABET.index(character)
     return value
 
 

@@ -48,12 +48,12 @@ def gateway_quota_cluster_id(config: Config) -> int:
     A cluster that spans several sites is preferred.
     """
     clusters = config.cluster.clusters
-    sharing = [
+    cluster_ids = [
         cluster.id
         for cluster in clusters
         if DIALOGS_DATA_NAME in config.replicated_contents(cluster)
     ]
-    return min(clusters_sharing_profile_counts(config) or sharing, default=0)
+    return min(clusters_sharing_profile_counts(config) or cluster_ids, default=0)
 
 
 def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
@@ -98,13 +98,13 @@ def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
     """Return the cross-setting errors of `[cluster]` as (setting path, message) pairs."""
     cluster = config.cluster
     if not cluster.is_clustering_enabled:
-        found = [*_check_sharing_tags(config)]
+        errors = [*_check_sharing_tags(config)]
         if cluster != ClusterSettings.model_construct():
-            words = (
+            message = (
                 f"[cluster] needs bind, this node's own address: {CLUSTER_URL_HINT.split(',')[0]}"
             )
-            found.append((("cluster",), words))
-        return found
+            errors.append((("cluster",), message))
+        return errors
     return [
         *_check_node_cluster_settings(config),
         *_check_keys(cluster),
@@ -119,8 +119,8 @@ def _check_sharing_tags(config: Config) -> Iterator[SettingProblem]:
         ("location", config.location.sharing_tag),
     ):
         if tag and tag not in config.cluster.sharing_tag_names:
-            where = (section, "sharing_tag")
-            yield where, f'[{section}] sharing_tag: [cluster] tags has no "{tag}"'
+            path = (section, "sharing_tag")
+            yield path, f'[{section}] sharing_tag: [cluster] tags has no "{tag}"'
 
 
 def find_cluster_config_warnings(config: Config) -> Iterator[str]:
@@ -147,19 +147,19 @@ def _check_node_cluster_settings(config: Config) -> Iterator[SettingProblem]:
             f"[cluster] silence_ms must be at least three times beat_ms, {3 * cluster.beat_ms}",
         )
     if cluster.from_database and any(item.peers for item in cluster.clusters):
-        where = ("cluster", "peers")
-        yield where, "[cluster] has both peers and from_database: use only one of them"
+        path = ("cluster", "peers")
+        yield path, "[cluster] has both peers and from_database: use only one of them"
 
 
 def _check_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
     if cluster.insecure:
         if cluster.key_file is not None or cluster.peer_keys:
-            where = ("cluster", "insecure")
-            yield where, "[cluster] has both keys and insecure = true: use only one of them"
+            path = ("cluster", "insecure")
+            yield path, "[cluster] has both keys and insecure = true: use only one of them"
         if cluster.provisioned and cluster.bind and not ip_address(cluster.bind.host).is_loopback:
-            where = ("cluster", "provisioned")
+            path = ("cluster", "provisioned")
             yield (
-                where,
+                path,
                 "[cluster] provisioned needs keys: user credentials would be sent unencrypted",
             )
         return
@@ -174,11 +174,11 @@ def _check_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
             read_cluster_secret_key(cluster.key_file)
         except ConfigError as error:
             yield ("cluster", "key_file"), f"[cluster] key_file {error.errors[0]}"
-    known = {node for item in cluster.clusters for node in item.peers}
-    if missing := sorted(known - set(cluster.peer_keys)):
+    node_ids = {node for item in cluster.clusters for node in item.peers}
+    if missing := sorted(node_ids - set(cluster.peer_keys)):
         nodes = ", ".join(map(str, missing))
         yield ("cluster", "peer_keys"), f"[cluster] peer_keys lacks the public key of node {nodes}"
-    unknown = sorted(set(cluster.peer_keys) - known)
+    unknown = sorted(set(cluster.peer_keys) - node_ids)
     if unknown and not cluster.from_database:
         nodes = ", ".join(map(str, unknown))
         yield (
@@ -198,9 +198,9 @@ def _check_clusters(config: Config) -> Iterator[SettingProblem]:
     if len(cluster.sharing_tag_names) > bounds.MAX_SHARING_TAGS:
         yield ("cluster", "tags"), f"[cluster] has more than {bounds.MAX_SHARING_TAGS} sharing tags"
     urls: dict[int, Endpoint] = {}
-    for at, member in enumerate(cluster.clusters, -1):
+    for index, member in enumerate(cluster.clusters, -1):
         name = f"[cluster] {member.id}:" if cluster.further else "[cluster]"
-        path = ("cluster",) if member is cluster else ("cluster", "further", str(at))
+        path = ("cluster",) if member is cluster else ("cluster", "further", str(index))
         if not member.peers and not cluster.from_database:
             yield path, f"{name} needs peers, or from_database = true"
         for node, url in member.peers.items():
@@ -236,8 +236,8 @@ def _check_replicated_contents(
             ),
         )
     if config.registrar.match_call_id and LOCATION_DATA_NAME in config.replicated_contents(member):
-        words = "has location, but bindings cannot be replicated with [registrar] match_call_id"
-        yield path, f"{name} contents {words}"
+        message = "has location, but bindings cannot be replicated with [registrar] match_call_id"
+        yield path, f"{name} contents {message}"
     for content in (DIALOGS_DATA_NAME, SUBSCRIPTIONS_DATA_NAME, DIALOG_PROFILES_DATA_NAME):
         if content in contents and not config.dialog.enabled:
             yield path, f"{name} contents has {content}, but [dialog] is not enabled"

@@ -31,40 +31,40 @@ def find_cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
 
 def _check_gateways(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in the `[gateways]` sections."""
-    known: dict[str, tuple[str, GatewaySettings]] = {}
+    first_definitions: dict[str, tuple[str, GatewaySettings]] = {}
     listeners = {str(endpoint) for endpoint in config.listen.udp}
-    where: tuple[str, ...]
-    described = {name for members in config.gateways.values() for name in members.members}
-    count = len(described) + len(config.media.rtpengine)
+    path: tuple[str, ...]
+    gateway_names = {name for members in config.gateways.values() for name in members.members}
+    count = len(gateway_names) + len(config.media.rtpengine)
     if count > MAX_GATEWAYS:
-        sentence = f"[gateways] has {count:,} gateways, including the media relays of [media]"
+        message = f"[gateways] has {count:,} gateways, including the media relays of [media]"
         largest = max(config.gateways, key=lambda name: len(config.gateways[name].members))
-        yield ("gateways", largest), f"{sentence}: the limit is {MAX_GATEWAYS:,}"
+        yield ("gateways", largest), f"{message}: the limit is {MAX_GATEWAYS:,}"
     for group, members in config.gateways.items():
         if members.table and members.members:
-            where = ("gateways", group, "members")
-            yield where, f"[gateways.{group}] has both members and a table: use only one of them"
+            path = ("gateways", group, "members")
+            yield path, f"[gateways.{group}] has both members and a table: use only one of them"
         if members.order == "free" and not config.dialog.enabled:
-            where = ("gateways", group, "order")
-            yield where, f"[gateways.{group}] order free needs [dialog] enabled = true"
+            path = ("gateways", group, "order")
+            yield path, f"[gateways.{group}] order free needs [dialog] enabled = true"
         for name, member in members.members.items():
-            where = ("gateways", group, "members", name)
+            path = ("gateways", group, "members", name)
             title = f"[gateways.{group}] {name}"
             if member.needs_dialog_tracking and not config.dialog.enabled:
-                yield where, f"{title} sets calls or username, which need [dialog] enabled = true"
+                yield path, f"{title} sets calls or username, which need [dialog] enabled = true"
             if member.listener is not None and str(member.listener) not in listeners:
-                yield where, f"{title} has a listener that is not in [listen] udp"
-            other, same = known.setdefault(name, (group, member))
+                yield path, f"{title} has a listener that is not in [listen] udp"
+            first_group, first_member = first_definitions.setdefault(name, (group, member))
             normalized = member.model_copy(
-                update={"weight": same.weight, "priority": same.priority}
+                update={"weight": first_member.weight, "priority": first_member.priority}
             )
-            if normalized != same:
-                yield where, f"{title} differs from the gateway {name} in [gateways.{other}]"
+            if normalized != first_member:
+                yield path, f"{title} differs from the gateway {name} in [gateways.{first_group}]"
 
 
 def _check_push(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
-    if config.uses_http_client and (needs := missing_packages_hint("lookups", aiohttp="aiohttp")):
+    if config.uses_http_client and (hint := missing_packages_hint("lookups", aiohttp="aiohttp")):
         section = (
             "push"
             if config.push.supported_providers
@@ -72,14 +72,14 @@ def _check_push(config: Config) -> Iterator[SettingProblem]:
             if config.webhook.url
             else "lookups"
         )
-        yield (section,), f"[{section}] {needs}"
+        yield (section,), f"[{section}] {hint}"
     if config.push.supported_providers and config.storage.mode == SQL_ONLY:
         yield ("push",), "[push] does not work with [storage] mode sql-only"
 
 
 def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
     """Yield an error for each feature that needs an SQL database if none is configured."""
-    switched_on: dict[tuple[str, ...], bool] = {
+    feature_flags: dict[tuple[str, ...], bool] = {
         ("auth", "enabled"): config.auth.enabled,
         ("control", "api_token"): bool(config.control.api_token),
         ("dialog", "db_mode"): config.dialog.is_stored_in_database,
@@ -87,22 +87,22 @@ def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
         ("cluster", "provisioned"): bool(config.cluster.provisioned),
     }
     # A reload can add these settings, when it is too late to open the default database.
-    read: dict[tuple[str, ...], bool] = {("media", "table"): bool(config.media.table)}
+    table_settings: dict[tuple[str, ...], bool] = {("media", "table"): bool(config.media.table)}
     for name, group in config.gateways.items():
-        read["gateways", name, "table"] = bool(group.table)
+        table_settings["gateways", name, "table"] = bool(group.table)
     if not config.storage.sql_urls:
-        wanted = switched_on | read
-        needs = (
+        checked_settings = feature_flags | table_settings
+        message = (
             "needs an SQL database in [storage] urls, in addition to the store for registrations"
         )
     elif "urls" not in config.storage.model_fields_set:
-        wanted = read
-        needs = "needs a database in [storage] urls"
+        checked_settings = table_settings
+        message = "needs a database in [storage] urls"
     else:
         return
-    for setting, is_set in wanted.items():
+    for setting, is_set in checked_settings.items():
         if is_set:
-            yield setting, f"[{'.'.join(setting[:-1])}] {setting[-1]} {needs}"
+            yield setting, f"[{'.'.join(setting[:-1])}] {setting[-1]} {message}"
 
 
 def _check_tls(config: Config) -> Iterator[SettingProblem]:

@@ -58,8 +58,8 @@ def parse_database_url(value: str, directory: Path) -> str:
         if path in {url, "", ":memory:"}:
             raise ValueError('must name a file: "sqlite:///var/sipherd.db"')
         return f"sqlite:///{os.path.normpath(directory / path)}"
-    if product := backend_for_url(url):
-        return _parse_key_value_url(parts, product, directory)
+    if backend := backend_for_url(url):
+        return _parse_key_value_url(parts, backend, directory)
     if parts.scheme not in DRIVERS:
         raise ValueError(
             'must be a URL such as "mysql://user:password@host/opensips", "postgresql://…"'
@@ -75,8 +75,8 @@ def parse_database_url(value: str, directory: Path) -> str:
         or not _has_valid_port(host_parts)
         or not unquote(host_parts.path).strip("/")
     ):
-        shown = f"{driver.sqlalchemy_name.partition('+')[0]}://user:password@host/opensips"
-        raise ValueError(f'must name a host and a database: "{shown}"')
+        example_url = f"{driver.sqlalchemy_name.partition('+')[0]}://user:password@host/opensips"
+        raise ValueError(f'must name a host and a database: "{example_url}"')
     _require_driver(driver)
     start = credentials.end() if credentials else len(parts.scheme)
     location = MYSQL_TLS_FILE_OPTION_PATTERN.sub(
@@ -87,8 +87,8 @@ def parse_database_url(value: str, directory: Path) -> str:
 
 
 def _require_driver(driver: SqlDriver) -> None:
-    if needs := missing_packages_hint(driver.pip_extra, **{driver.import_name: driver.pypi_name}):
-        raise ValueError(needs)
+    if hint := missing_packages_hint(driver.pip_extra, **{driver.import_name: driver.pypi_name}):
+        raise ValueError(hint)
 
 
 def _parse_postgresql_url(url: str, directory: Path) -> str:
@@ -156,7 +156,7 @@ def _split_url(url: str) -> SplitResult:
         ) from None
 
 
-def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, directory: Path) -> str:
+def _parse_key_value_url(parts: SplitResult, backend: KeyValueBackend, directory: Path) -> str:
     """Validate a key-value store URL and make its certificate paths absolute."""
     if parts.fragment or "@" in parts.path:
         raise ValueError("has a # or / in its password: write %23 or %2F")
@@ -169,10 +169,10 @@ def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, directory
         if name in TLS_FILE_OPTIONS and parts.scheme == "rediss":
             options[name] = os.path.normpath(directory / value)
         elif name not in TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
-            known = ", ".join((*TIMEOUT_OPTIONS, *TLS_FILE_OPTIONS))
-            raise ValueError(f"has unknown options after the ?; valid options are {known}")
-    if needs := missing_packages_hint(product.pip_extra, **{product.package: product.package}):
-        raise ValueError(needs)
+            option_names = ", ".join((*TIMEOUT_OPTIONS, *TLS_FILE_OPTIONS))
+            raise ValueError(f"has unknown options after the ?; valid options are {option_names}")
+    if hint := missing_packages_hint(backend.pip_extra, **{backend.package: backend.package}):
+        raise ValueError(hint)
     return parts._replace(query=urlencode(options)).geturl()
 
 

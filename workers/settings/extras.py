@@ -15,5 +15,5 @@ def missing_packages_hint(extra: str, **packages: str) -> str:
     if not names:
         return ""
     kind = "package" if len(names) == 1 else "packages"
-    listed = " and ".join(names)
-    return f"needs the {kind} {listed}: {sys.executable} -m pip install 'sipherd[{extra}]'"
+    name_list = " and ".join(names)
+    return f"needs the {kind} {name_list}: {sys.executable} -m pip install 'sipherd[{extra}]'"

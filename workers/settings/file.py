@@ -43,15 +43,15 @@ def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
         config = Config.model_validate({**data, "path": path}, context={"folder": path.parent})
     except ValidationError as failure:
         for error in _drop_redundant_length_errors(failure.errors()):
-            where = tuple(str(part) for part in error["loc"])
-            messages.append((_error_line(text, lines, where, error), _format_error(error)))
+            key_path = tuple(str(part) for part in error["loc"])
+            messages.append((_error_line(text, lines, key_path, error), _format_error(error)))
     else:
         messages += [
-            (line_of_key(lines, where) or 1, words)
-            for where, words in find_cross_setting_errors(config)
+            (line_of_key(lines, key_path) or 1, message)
+            for key_path, message in find_cross_setting_errors(config)
         ]
     if messages:
-        raise ConfigError([f"{path}:{line}: {words}." for line, words in sorted(messages)])
+        raise ConfigError([f"{path}:{line}: {message}." for line, message in sorted(messages)])
     return config
 
 
@@ -105,19 +105,19 @@ def _format_error(error: ErrorDetails) -> str:
         return f"{name} is a section: write [{section}] on a line of its own"
     context = error.get("ctx") or {}
     if kind == "value_error":
-        words = str(context["error"])
+        message = str(context["error"])
     elif kind in _ERROR_MESSAGES:
-        words = _ERROR_MESSAGES[kind].format(**context)
+        message = _ERROR_MESSAGES[kind].format(**context)
     else:
-        words = error["msg"]
+        message = error["msg"]
     if _contains_table(error["input"]) or {"secret", "url", "urls", "password"} & set(error["loc"]):
-        return f"{name} {words}"
-    shown = _format_value(error["input"])
+        return f"{name} {message}"
+    value_text = _format_value(error["input"])
     if kind not in _ERROR_MESSAGES:
-        return f"{name} {shown} {words}"
+        return f"{name} {value_text} {message}"
     is_quoted = kind.endswith("_type") and _is_quoted_literal(error["input"])
     hint = ": remove the quotes" if is_quoted else ""
-    return f"{name} {words}, not {shown}{hint}"
+    return f"{name} {message}, not {value_text}{hint}"
 
 
 def _contains_table(value: object) -> bool:
@@ -131,19 +131,19 @@ def _unknown_key_message(name: str, loc: tuple[int | str, ...], value: object) -
     """Return the error message for an unknown setting or section, with suggestions."""
     from difflib import get_close_matches  # imported lazily to keep startup fast
 
-    *sections, last = map(str, loc)
+    *sections, key = map(str, loc)
     if not sections and not isinstance(value, dict):
-        return f"{last} is outside any section: add its section header above it, such as [node]"
+        return f"{key} is outside any section: add its section header above it, such as [node]"
     model: Any = Config
     for section in sections:  # a part that is not a field is a user-chosen name or a list index
         field = getattr(model, "model_fields", {}).get(section)
         model = model if field is None else _section_class(field.annotation)
-    known = list(getattr(model, "model_fields", {}))
-    near = get_close_matches(last, known, 1)
-    names = ", ".join(item if sections else f"[{item}]" for item in near or known)
+    valid_names = list(getattr(model, "model_fields", {}))
+    similar = get_close_matches(key, valid_names, 1)
+    names = ", ".join(item if sections else f"[{item}]" for item in similar or valid_names)
     noun = "setting" if sections else "section"
     return f"unknown {noun} {name}" + (
-        names and f": {'perhaps you mean' if near else 'valid names are'} {names}"
+        names and f": {'perhaps you mean' if similar else 'valid names are'} {names}"
     )
 
 

@@ -30,10 +30,10 @@ def unreadable_file_warnings(config: Config) -> list[str]:
         for file in (pair.certificate, pair.key)
         if file
     ]
-    authorities = (config.tls.client_ca, config.tls.server_ca)
+    ca_files = (config.tls.client_ca, config.tls.server_ca)
     keys = (config.push.apple_key, config.push.google_account, config.cluster.key_file)
-    stir = (config.stir.key, config.stir.authorities, config.stir.revoked)
-    paths = [file for file in (*authorities, *keys, *stir) if file]
+    stir_files = (config.stir.key, config.stir.authorities, config.stir.revoked)
+    paths = [file for file in (*ca_files, *keys, *stir_files) if file]
     try:
         user = pwd.getpwuid(directory.stat().st_uid)
     except KeyError:  # a container's user, or a deleted one
@@ -46,11 +46,11 @@ def unreadable_file_warnings(config: Config) -> list[str]:
 
 def missing_hold_music_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the music-on-hold file of a local media relay does not exist."""
-    engines = [
+    relays = [
         item.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for item in config.media.rtpengine
     ]
-    is_here = any(ip_address(parse_endpoint(item).host).is_loopback for item in engines)
-    if config.media.music and is_here:
+    has_local_relay = any(ip_address(parse_endpoint(item).host).is_loopback for item in relays)
+    if config.media.music and has_local_relay:
         try:
             os.stat(config.media.music)
         except FileNotFoundError:

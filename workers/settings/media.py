@@ -22,15 +22,15 @@ def normalize_relay_address(value: object, port: int = DEFAULT_RTPENGINE_NG_PORT
     """
     if not isinstance(value, str):
         return value
-    number, is_in_set, described = value.rpartition("==")
-    if is_in_set and not (number.strip().isdecimal() and int(number) <= MAX_RELAY_SET_ID):
+    set_id, has_set_id, spec = value.rpartition("==")
+    if has_set_id and not (set_id.strip().isdecimal() and int(set_id) <= MAX_RELAY_SET_ID):
         raise ValueError(f"has a set ID outside 0 to {MAX_RELAY_SET_ID}")
-    address, has_weight, weight = described.strip().removeprefix("udp:").partition("=")
+    address, has_weight, weight = spec.strip().removeprefix("udp:").partition("=")
     if has_weight and not (weight.strip().isdecimal() and 0 < int(weight) <= MAX_RELAY_WEIGHT):
         raise ValueError(f"has a weight outside 1 to {MAX_RELAY_WEIGHT}")
     endpoint = parse_endpoint(address.strip(), port)
-    engine = f"{endpoint}={int(weight)}" if has_weight else str(endpoint)
-    return f"{int(number)}{RELAY_SET_SEPARATOR}{engine}" if is_in_set and int(number) else engine
+    relay = f"{endpoint}={int(weight)}" if has_weight else str(endpoint)
+    return f"{int(set_id)}{RELAY_SET_SEPARATOR}{relay}" if has_set_id and int(set_id) else relay
 
 
 MediaRelayAddress = Annotated[

@@ -120,8 +120,8 @@ class ListenSettings(Section):
         streams = [*self.tcp, *self.tls, *self.ws, *self.wss]
         if len(set(streams)) != len(streams):
             raise ValueError("tcp, tls, ws and wss list an address twice")
-        known = [endpoint.advertised or endpoint for endpoint in self.udp]
-        if len(set(known)) != len(known):
+        addresses = [endpoint.advertised or endpoint for endpoint in self.udp]
+        if len(set(addresses)) != len(addresses):
             raise ValueError("udp has two listeners with the same advertised address")
         return self
 

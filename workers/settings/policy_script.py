@@ -171,13 +171,13 @@ def run_script(
     namespace.update(preset or {}, __file__=str(path))
     sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
     try:
-        exec(whole := marshal.loads(code), namespace)
+        exec(module_code := marshal.loads(code), namespace)
     except (Exception, SystemExit) as error:
         message = f"{_error_location(error, path)}: running the routing script failed: {error!r}."
         raise ConfigError([message]) from error
     finally:
         sys.modules.pop(module.__name__, None)
-    used_names = collect_used_names(whole, namespace)
+    used_names = collect_used_names(module_code, namespace)
     modules = (namespace, *find_local_modules(namespace).values())
     registrations = [handler for names in modules for handler in _registered_handlers(names)]
     if registrations:
@@ -213,8 +213,8 @@ def _decorated_script(
         is_first_api = name in ("on_request", "on_reply", "find_password") or (
             inspect.isfunction(value) and hasattr(value, "every")
         )
-        is_own = inspect.isfunction(value) and value.__globals__ is namespace
-        if is_first_api and is_own and value not in registered:
+        is_script_function = inspect.isfunction(value) and value.__globals__ is namespace
+        if is_first_api and is_script_function and value not in registered:
             raise _undecorated_handler_error(path, name, value)
     handlers = Handlers(registrations, namespace, used_names)
     policy = cast("Policy", namespace[POLICY_ATTRIBUTE])

@@ -46,8 +46,8 @@ def _validate_team_id(value: str) -> str:
 
 def _validate_key_file(value: Path) -> Path:
     """Validate an APNs or FCM credentials file, and that the push packages are installed."""
-    if needs := missing_packages_hint("push", httpx2="httpx2", jwt="PyJWT"):
-        raise ValueError(needs)
+    if hint := missing_packages_hint("push", httpx2="httpx2", jwt="PyJWT"):
+        raise ValueError(hint)
     return require_readable_file(value)
 
 
@@ -116,7 +116,7 @@ class PushSettings(Section):
     @property
     def supported_providers(self) -> tuple[str, ...]:
         """The `pn-provider` values to which a push notification can be sent."""
-        own = (APNS_PROVIDERS if self.apple_key else ()) + (
+        direct_providers = (APNS_PROVIDERS if self.apple_key else ()) + (
             FCM_PROVIDERS if self.google_account else ()
         )
-        return tuple(dict.fromkeys(own + (self.services if self.url else ())))
+        return tuple(dict.fromkeys(direct_providers + (self.services if self.url else ())))

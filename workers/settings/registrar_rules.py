@@ -17,47 +17,60 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
 
-def configured_domains(child: ChildProcessContext) -> tuple[bytes, ...]:
+def configured_domains(process_context: ChildProcessContext) -> tuple[bytes, ...]:
     """Return the configured SIP domains as bytes, for comparison with URIs."""
-    return tuple(domain.encode() for domain in child.config.node.domains)
+    return tuple(domain.encode() for domain in process_context.config.node.domains)
 
 
-def advertised_addresses(child: ChildProcessContext) -> list[Address]:
+def advertised_addresses(process_context: ChildProcessContext) -> list[Address]:
     """Return the advertised address of each listener: UDP first, then stream transports."""
-    known = {(item.host, item.port): item.advertised or item for item in child.config.listen.udp}
-    found = []
-    for listener in child.listeners:
+    advertised_by_address = {
+        (item.host, item.port): item.advertised or item
+        for item in process_context.config.listen.udp
+    }
+    addresses = []
+    for listener in process_context.listeners:
         endpoint = Endpoint(listener.host.decode(), listener.port)
-        shown = known.get((endpoint.host, endpoint.port), endpoint)
-        found.append(Address.parse(shown.host.encode(), shown.port))
-    if child.stream_tables is not None:
-        found += [listener.advertised_address for listener in child.stream_tables.listeners]
-    return found
+        advertised = advertised_by_address.get((endpoint.host, endpoint.port), endpoint)
+        addresses.append(Address.parse(advertised.host.encode(), advertised.port))
+    if process_context.stream_tables is not None:
+        addresses += [
+            listener.advertised_address for listener in process_context.stream_tables.listeners
+        ]
+    return addresses
 
 
-def local_host_names(child: ChildProcessContext) -> list[bytes]:
+def local_host_names(process_context: ChildProcessContext) -> list[bytes]:
     """Return this machine's host names, which phones may use for their outbound proxy.
 
     These are the system's host name and the hosts(5) names of the listening addresses.
     """
-    addresses = {address.host for address in (*child.listeners, *advertised_addresses(child))}
+    addresses = {
+        address.host
+        for address in (*process_context.listeners, *advertised_addresses(process_context))
+    }
     names = [socket.gethostname().lower().encode()]
     names += [
-        name for name, at in read_hosts_file(HOSTS_FILE).items() if addresses.intersection(at)
+        name
+        for name, host_addresses in read_hosts_file(HOSTS_FILE).items()
+        if addresses.intersection(host_addresses)
     ]
     return [name for name in dict.fromkeys(names) if is_dns_name(name)]
 
 
-def build_registrar_rules(child: ChildProcessContext) -> RegistrarRules:
+def build_registrar_rules(process_context: ChildProcessContext) -> RegistrarRules:
     """Build the registrar's rules from `[registrar]` and related sections."""
     return RegistrarRules(
         [
-            *configured_domains(child),
-            *(address.host for address in (*child.listeners, *advertised_addresses(child))),
+            *configured_domains(process_context),
+            *(
+                address.host
+                for address in (*process_context.listeners, *advertised_addresses(process_context))
+            ),
         ],
-        hosts=local_host_names(child),
+        hosts=local_host_names(process_context),
         random_float=random.random,
-        **registrar_options(child.config),
+        **registrar_options(process_context.config),
     )
 
 

@@ -31,18 +31,18 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
     """Return the settings that a reload cannot change, as plain JSON data that another program
     version can compare in a live upgrade.
     """
-    found = {
-        section: getattr(config, section).model_dump(mode="json", exclude=live)
-        for section, live in RELOADABLE_SETTINGS.items()
+    values = {
+        section: getattr(config, section).model_dump(mode="json", exclude=reloadable)
+        for section, reloadable in RELOADABLE_SETTINGS.items()
     }
     # with flood protection enabled, its files exist regardless of wrong_passwords
     if not config.flood.enabled:
-        found["flood"]["wrong_passwords"] = config.flood.wrong_passwords > 0
+        values["flood"]["wrong_passwords"] = config.flood.wrong_passwords > 0
     # a reload can replace the authorities, but cannot start or stop the lookups process for them
     if not config.uses_http_client:
-        found["stir"]["authorities"] = config.stir.authorities is not None
+        values["stir"]["authorities"] = config.stir.authorities is not None
     return {
-        **found,
+        **values,
         SCRIPT_TABLES_SECTION_NAME: {
             name: table_settings.capacity for name, table_settings in config.tables.items()
         },
@@ -57,10 +57,12 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     """
     now = restart_only_settings(config)
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
-    before = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
-    names = sorted(tables.keys() | before.keys())
-    found = [name for name in names if tables.get(name) != before.get(name)]
-    return [f"[{SCRIPT_TABLES_SECTION_NAME}.{name}] {_RESTART_REQUIRED_TEXT}" for name in found] + [
+    old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
+    names = sorted(tables.keys() | old_tables.keys())
+    changed = [name for name in names if tables.get(name) != old_tables.get(name)]
+    return [
+        f"[{SCRIPT_TABLES_SECTION_NAME}.{name}] {_RESTART_REQUIRED_TEXT}" for name in changed
+    ] + [
         f"[{section}] {name} {_RESTART_REQUIRED_TEXT}"
         for section, values in now.items()
         for name, value in values.items()
@@ -79,9 +81,10 @@ def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
     if old is None:
         return new is not None
     if isinstance(new, dict) and not isinstance(new_unserialized, dict):
-        known = old.keys() & new.keys()
+        common_keys = old.keys() & new.keys()
         return any(
-            _value_changed(old[name], new[name], getattr(new_unserialized, name)) for name in known
+            _value_changed(old[name], new[name], getattr(new_unserialized, name))
+            for name in common_keys
         )
     if isinstance(new_unserialized, dict):
         pairs = zip(new.items(), new_unserialized.values(), strict=True)
@@ -93,16 +96,18 @@ def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
 
 def changed_settings(old: Config, new: Config) -> list[tuple[str, str]]:
     """Return (section, setting) for every difference between two configurations."""
-    found = []
+    changes = []
     for section in type(old).model_fields:
-        ours, theirs = getattr(old, section), getattr(new, section)
-        if isinstance(ours, Section):
+        old_section, new_section = getattr(old, section), getattr(new, section)
+        if isinstance(old_section, Section):
             # the dumps include advertised addresses
-            was, now = ours.model_dump(), theirs.model_dump()
-            found += [(section, name) for name, value in was.items() if now[name] != value]
-        elif isinstance(ours, dict):
-            names = sorted(ours.keys() | theirs.keys())
-            found += [(section, name) for name in names if ours.get(name) != theirs.get(name)]
-    before, after = old.stir.file_contents, new.stir.file_contents
-    rewritten = [("stir", name) for name in after if before.get(name) != after[name]]
-    return found + [item for item in rewritten if item not in found]
+            old_values, now = old_section.model_dump(), new_section.model_dump()
+            changes += [(section, name) for name, value in old_values.items() if now[name] != value]
+        elif isinstance(old_section, dict):
+            names = sorted(old_section.keys() | new_section.keys())
+            changes += [
+                (section, name) for name in names if old_section.get(name) != new_section.get(name)
+            ]
+    old_files, new_files = old.stir.file_contents, new.stir.file_contents
+    rewritten = [("stir", name) for name in new_files if old_files.get(name) != new_files[name]]
+    return changes + [item for item in rewritten if item not in changes]

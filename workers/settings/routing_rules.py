@@ -34,13 +34,13 @@ def build_emergency_matcher(config: Config) -> EmergencyMatcher:
 def build_rate_limiter(config: Config, pipes: RateLimitTable, counters: Counters) -> Ratelimit:
     """Build the rate limiter from the shared pipes and the `[ratelimit]` settings."""
     settings = config.ratelimit
-    declared = {
+    pipe_configs = {
         pipe.name: RateLimitPipeConfig(
             pipe.limit, rate_limit_algorithm_id(pipe.algorithm or settings.default_algorithm)
         )
         for pipe in settings.pipes
     }
-    return Ratelimit(pipes, declared, settings.default_algorithm, counters)
+    return Ratelimit(pipes, pipe_configs, settings.default_algorithm, counters)
 
 
 def build_script_tables(
@@ -59,9 +59,9 @@ def build_script_tables(
 def build_auth_rules(config: Config, host: bytes) -> AuthenticationRules:
     """Build the digest authentication rules. `host` is the realm if there are no domains."""
     domains, settings = config.node.domains, config.auth
-    numbers = {name.decode(): number for number, name in DIGEST_NAMES.items()}
+    algorithm_ids = {name.decode(): number for number, name in DIGEST_NAMES.items()}
     return AuthenticationRules(
-        algorithms=tuple(numbers[name] for name in settings.algorithms),
+        algorithms=tuple(algorithm_ids[name] for name in settings.algorithms),
         realm=settings.realm.encode(),
         default_realm=domains[0].encode() if domains else host,
         qop=settings.qop.encode(),

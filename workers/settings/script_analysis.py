@@ -101,8 +101,8 @@ class ScriptAnalysis:
                     self.generator_functions.add(self.enclosing_function(node))
                 elif isinstance(node, ast.Await):
                     for function in self.enclosing_scopes(node):
-                        last = max(node.lineno, self.last_await_line.get(function, 0))
-                        self.last_await_line[function] = last
+                        await_line = max(node.lineno, self.last_await_line.get(function, 0))
+                        self.last_await_line[function] = await_line
                 elif isinstance(node, ast.Global | ast.Nonlocal):
                     self._local_names.get(self.enclosing_function(node), set()).difference_update(
                         node.names
@@ -116,32 +116,32 @@ class ScriptAnalysis:
 
     def _infer_parameter_types(self) -> None:
         """Propagate the types of arguments to parameters until nothing changes."""
-        inside: dict[ast.AST, list[ast.Call]] = {}
+        calls_by_function: dict[ast.AST, list[ast.Call]] = {}
         for call in self.calls:
             for scope in self.enclosing_scopes(call):
-                inside.setdefault(scope, []).append(call)
-        waiting = [*self.calls]
-        while waiting:
-            if has_changed := self._propagate_types(waiting.pop()):
-                waiting += inside.get(has_changed, ())
+                calls_by_function.setdefault(scope, []).append(call)
+        pending_calls = [*self.calls]
+        while pending_calls:
+            if has_changed := self._propagate_types(pending_calls.pop()):
+                pending_calls += calls_by_function.get(has_changed, ())
 
     def _index_node(self, node: ast.AST, source: ParsedSource) -> None:
         if isinstance(node, ast.Call):
             self.calls.append(node)
         elif isinstance(node, FunctionNode):
-            first = min([node.lineno, *(item.lineno for item in node.decorator_list)])
-            self._functions[str(source.path), first] = node
+            first_line = min([node.lineno, *(item.lineno for item in node.decorator_list)])
+            self._functions[str(source.path), first_line] = node
             is_handler = source is self.sources[0] and node in source.tree.body
-            decorator = self._decorator_by_file_and_line.get((str(source.path), first), "")
+            decorator = self._decorator_by_file_and_line.get((str(source.path), first_line), "")
             if decorator == "on_request":
                 self.request_handlers.append(node)
             if self.uses_named_handlers:
                 self.parameter_types[node] = _declared_parameter_types(node, is_handler)
             else:
                 self.parameter_types[node] = _public_parameter_types(node, decorator)
-            around = self.enclosing_function(node)
-            self._local_names.setdefault(around, set()).add(node.name)
-            self._nested_functions.setdefault((around, node.name), node)
+            enclosing = self.enclosing_function(node)
+            self._local_names.setdefault(enclosing, set()).add(node.name)
+            self._nested_functions.setdefault((enclosing, node.name), node)
         elif isinstance(node, ast.arg):
             self._local_names.setdefault(next(self.enclosing_scopes(node)), set()).add(node.arg)
             self._record_assignment(node, node.arg)
@@ -149,9 +149,11 @@ class ScriptAnalysis:
             function = self.enclosing_function(node)
             self._local_names.setdefault(function, set()).add(node.id)
             self._assigned_names.setdefault(function, set()).add(node.id)
-            above = self._parents[node]
-            whole = above if isinstance(above, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
-            self._record_assignment(node, node.id, None if whole is None else whole.value)
+            parent = self._parents[node]
+            assignment = (
+                parent if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
+            )
+            self._record_assignment(node, node.id, None if assignment is None else assignment.value)
         # names bound by `except` and `case`
         elif isinstance(name := getattr(node, "name", None), str):
             self._record_assignment(node, name)
@@ -168,10 +170,10 @@ class ScriptAnalysis:
 
     def ancestor_nodes(self, node: ast.AST) -> Iterator[ast.AST]:
         """Iterate over an AST node's ancestors, innermost first."""
-        above = self._parents.get(node)
-        while above is not None:
-            yield above
-            above = self._parents.get(above)
+        ancestor = self._parents.get(node)
+        while ancestor is not None:
+            yield ancestor
+            ancestor = self._parents.get(ancestor)
 
     def source_file_of_node(self, node: ast.AST) -> ParsedSource:
         """Return the source file that contains an AST node."""
@@ -231,17 +233,21 @@ class ScriptAnalysis:
         if isinstance(node, ast.NamedExpr):
             return self.infer_expression_type(node.value)
         if isinstance(node, ast.Subscript) and (
-            whole := self.infer_expression_type(node.value)
+            object_type := self.infer_expression_type(node.value)
         ) in (bytes, str):
-            return int if whole is bytes and not isinstance(node.slice, ast.Slice) else whole
+            return (
+                int
+                if object_type is bytes and not isinstance(node.slice, ast.Slice)
+                else object_type
+            )
         is_awaited = isinstance(node, ast.Await)
         call = node.value if isinstance(node, ast.Await) else node
         member = self.resolve_api_member(call.func if isinstance(call, ast.Call) else call)
         if member is None or isinstance(call, ast.Call) == (member.signature is None):
             return None
         # awaiting such a result returns the result itself
-        is_outcome = hasattr(member.result_type, "__await__")
-        return member.result_type if is_awaited == member.is_awaitable or is_outcome else None
+        is_awaitable = hasattr(member.result_type, "__await__")
+        return member.result_type if is_awaited == member.is_awaitable or is_awaitable else None
 
     def resolve_api_member(self, node: ast.expr) -> ClassMember | None:
         """Return the signature and type of a policy API attribute, or None if unknown."""
@@ -265,26 +271,26 @@ class ScriptAnalysis:
             )
         if isinstance(node, ast.Attribute):
             base = self.static_value(node.value)
-            found = None if base is None else inspect.getattr_static(base, node.attr, None)
-            return found.__func__ if isinstance(found, staticmethod | classmethod) else found
+            value = None if base is None else inspect.getattr_static(base, node.attr, None)
+            return value.__func__ if isinstance(value, staticmethod | classmethod) else value
         return None
 
     def _resolve_local(self, function: ast.AST, name: str) -> object:
         """Resolve a local name to a nested function or, for `self`, to the method's class."""
-        if inner := self._nested_functions.get((function, name)):
-            return inner
-        above = self._parents[function]
-        if name == "self" and isinstance(above, ast.ClassDef):
-            return self.source_file_of_node(function).namespace.get(above.name)
+        if nested := self._nested_functions.get((function, name)):
+            return nested
+        parent = self._parents[function]
+        if name == "self" and isinstance(parent, ast.ClassDef):
+            return self.source_file_of_node(function).namespace.get(parent.name)
         return None
 
     def resolve_called_function(self, call: ast.Call) -> FunctionNode | None:
         """Return the definition that a call runs, or None if it is not in the analysed files."""
-        meaning = self.static_value(call.func)
-        if isinstance(meaning, FunctionType):
-            code = meaning.__code__
+        callee = self.static_value(call.func)
+        if isinstance(callee, FunctionType):
+            code = callee.__code__
             return self._functions.get((code.co_filename, code.co_firstlineno))
-        return meaning if isinstance(meaning, FunctionNode) else None
+        return callee if isinstance(callee, FunctionNode) else None
 
     def _propagate_types(self, call: ast.Call) -> ast.AST | None:
         """Propagate a call's API argument types to the parameters of the called function.
@@ -305,12 +311,14 @@ class ScriptAnalysis:
         parameter_names = [item.arg for item in function.args.posonlyargs + function.args.args]
         if self._is_bound_method_call(call.func, function):
             parameter_names = parameter_names[1:]
-        known, has_changed = self.parameter_types[function], False
+        known_types, has_changed = self.parameter_types[function], False
         for name, kind in [
-            (parameter_names[at], kind) for at, kind in positional if at < len(parameter_names)
+            (parameter_names[index], kind)
+            for index, kind in positional
+            if index < len(parameter_names)
         ] + keywords:
-            if kind is not None and name not in known:
-                known[name], has_changed = kind, True
+            if kind is not None and name not in known_types:
+                known_types[name], has_changed = kind, True
         return function if has_changed else None
 
     def _is_bound_method_call(self, called: ast.expr, function: FunctionNode) -> bool:
@@ -339,13 +347,13 @@ def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str,
     arguments = [*function.args.posonlyargs, *function.args.args]
     if decorator:
         pairs = zip(arguments, HANDLER_PARAMETERS[decorator].values(), strict=False)
-        return {item.arg: kind for item, kind in pairs if kind is not str}
-    found: dict[str, type] = {}
-    for item in (*arguments, *function.args.kwonlyargs):
-        annotation = ast.unparse(item.annotation).strip("'") if item.annotation else ""
+        return {parameter.arg: kind for parameter, kind in pairs if kind is not str}
+    types: dict[str, type] = {}
+    for parameter in (*arguments, *function.args.kwonlyargs):
+        annotation = ast.unparse(parameter.annotation).strip("'") if parameter.annotation else ""
         if kind := API_CLASS_BY_ANNOTATION_NAME.get(annotation.removeprefix("sipherd.")):
-            found[item.arg] = kind
-    return found
+            types[parameter.arg] = kind
+    return types
 
 
 def _is_every_decorator(decorator: ast.expr) -> bool:
@@ -361,12 +369,12 @@ def _declared_parameter_types(function: FunctionNode, is_top_level: bool) -> dic
     if is_top_level and function.name in HANDLER_PARAMETER_TYPES:
         kinds = HANDLER_PARAMETER_TYPES[function.name]
         pairs = zip(arguments, kinds, strict=False)
-        return {item.arg: kind for item, kind in pairs if kind is not bytes}
+        return {parameter.arg: kind for parameter, kind in pairs if kind is not bytes}
     if any(map(_is_every_decorator, function.decorator_list)):
-        return {item.arg: Server for item in arguments[:1]}
-    found: dict[str, type] = {}
-    for item in (*arguments, *function.args.kwonlyargs):
-        name = getattr(item.annotation, "id", getattr(item.annotation, "value", None))
+        return {parameter.arg: Server for parameter in arguments[:1]}
+    types: dict[str, type] = {}
+    for parameter in (*arguments, *function.args.kwonlyargs):
+        name = getattr(parameter.annotation, "id", getattr(parameter.annotation, "value", None))
         if isinstance(name, str) and name in POLICY_API_CLASS_BY_NAME:
-            found[item.arg] = POLICY_API_CLASS_BY_NAME[name]
-    return found
+            types[parameter.arg] = POLICY_API_CLASS_BY_NAME[name]
+    return types

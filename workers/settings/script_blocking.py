@@ -50,15 +50,15 @@ def blocking_call_warnings(
         function
     ):
         return
-    called, name = analysis.static_value(call.func), ast.unparse(call.func)
-    package = defining_module_name(called).partition(".")[0].removeprefix("_")
-    sleep = f"write `await request.sleep({', '.join(map(ast.unparse, call.args))})`"
+    callee, name = analysis.static_value(call.func), ast.unparse(call.func)
+    package = defining_module_name(callee).partition(".")[0].removeprefix("_")
+    sleep_hint = f"write `await request.sleep({', '.join(map(ast.unparse, call.args))})`"
     if package == "asyncio" and isinstance(analysis.parent_node(call), ast.Await):
-        advice = sleep if name.endswith("sleep") else "await only the request's methods"
-        yield call, f"policies do not run under asyncio, so {name}() never returns: {advice}"
+        hint = sleep_hint if name.endswith("sleep") else "await only the request's methods"
+        yield call, f"policies do not run under asyncio, so {name}() never returns: {hint}"
         return
-    advice = LINT_HINT_BY_BLOCKING_FUNCTION.get((package, getattr(called, "__name__", "")), "")
-    if called is time.sleep and [*map(analysis.static_value, call.args)] != [0]:
-        advice = sleep
-    if advice:
-        yield call, f"{name}() blocks all calls of this worker: {advice}"
+    hint = LINT_HINT_BY_BLOCKING_FUNCTION.get((package, getattr(callee, "__name__", "")), "")
+    if callee is time.sleep and [*map(analysis.static_value, call.args)] != [0]:
+        hint = sleep_hint
+    if hint:
+        yield call, f"{name}() blocks all calls of this worker: {hint}"

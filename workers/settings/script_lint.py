@@ -74,26 +74,26 @@ def lint_script(
     With `config`, also report features that the script uses but the configuration lacks. With
     `warnings`, also report lint warnings.
     """
-    calls = ScriptAnalysis(script, path)
-    found = [
+    analysis = ScriptAnalysis(script, path)
+    errors = [
         *_find_wrong_handler_signatures(script, path),
-        *_find_missing_awaits(calls),
-        *_find_invalid_api_calls(calls),
+        *_find_missing_awaits(analysis),
+        *_find_invalid_api_calls(analysis),
     ]
-    found += _find_undefined_names(marshal.loads(code), script.namespace, path)
-    found += [*_find_unknown_attributes(calls), *_find_read_only_assignments(calls)]
+    errors += _find_undefined_names(marshal.loads(code), script.namespace, path)
+    errors += [*_find_unknown_attributes(analysis), *_find_read_only_assignments(analysis)]
     if config is not None:
-        found += [
-            *_find_missing_settings(calls, config),
+        errors += [
+            *_find_missing_settings(analysis, config),
             *_find_unknown_sharing_tags(script, config, path),
         ]
     if warnings:
-        strange = [
-            (calls.source_file_of_node(node).path, node.lineno, message)
-            for node, message in find_lint_warnings(calls)
+        warning_entries = [
+            (analysis.source_file_of_node(node).path, node.lineno, message)
+            for node, message in find_lint_warnings(analysis)
         ]
-        found += [LintError(file, line, f"{message}.") for file, line, message in strange]
-    return _format_errors(found)
+        errors += [LintError(file, line, f"{message}.") for file, line, message in warning_entries]
+    return _format_errors(errors)
 
 
 def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> None:
@@ -102,15 +102,17 @@ def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> Non
     The check is skipped if the file has changed since it was compiled.
     """
     try:
-        is_here = marshal.loads(compile_script(path)) == marshal.loads(code)
+        is_unchanged = marshal.loads(compile_script(path)) == marshal.loads(code)
     except ConfigError:
         return
-    if is_here and (found := _format_errors(_find_missing_awaits(ScriptAnalysis(script, path)))):
-        raise ConfigError(found)
+    if is_unchanged and (
+        errors := _format_errors(_find_missing_awaits(ScriptAnalysis(script, path)))
+    ):
+        raise ConfigError(errors)
 
 
 def _format_errors(errors: list[LintError] | Iterator[LintError]) -> list[str]:
-    return [f"{path}:{line}: {sentence}" for path, line, sentence in sorted(set(errors))]
+    return [f"{path}:{line}: {message}" for path, line, message in sorted(set(errors))]
 
 
 def _find_wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[LintError]:
@@ -131,13 +133,13 @@ def _find_wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterato
                 handler.__code__.co_firstlineno,
                 f"the signature must be {name}({parameters}).",
             )
-    for work in script.periodic_tasks:
+    for task in script.periodic_tasks:
         try:
-            inspect.signature(work).bind(None)
+            inspect.signature(task).bind(None)
         except TypeError:
-            parameters = f"{work.__name__}(server)"
+            parameters = f"{task.__name__}(server)"
             yield LintError(
-                path, work.__code__.co_firstlineno, f"the signature must be {parameters}."
+                path, task.__code__.co_firstlineno, f"the signature must be {parameters}."
             )
 
 
@@ -145,23 +147,23 @@ def _find_undefined_names(
     module: CodeType, namespace: dict[str, object], path: Path
 ) -> Iterator[LintError]:
     codes = list(walk_code_objects(module))
-    steps = {code: list(dis.get_instructions(code)) for code in codes}
-    known = {*namespace, *dir(builtins)}
-    known |= {
-        str(step.argval)
-        for item in steps.values()
-        for step in item
-        if step.opname == "STORE_GLOBAL"
+    instructions = {code: list(dis.get_instructions(code)) for code in codes}
+    defined_names = {*namespace, *dir(builtins)}
+    defined_names |= {
+        str(instruction.argval)
+        for item in instructions.values()
+        for instruction in item
+        if instruction.opname == "STORE_GLOBAL"
     }
     for code in codes:
         if "NameError" in code.co_names:
             continue  # this code handles a missing name itself
-        for step in steps[code]:
-            if step.opname == "LOAD_GLOBAL" and step.argval not in known:
-                line = step.positions.lineno if step.positions else None
-                perhaps = _did_you_mean(step.argval, {*known, *code.co_varnames})
-                sentence = f"{step.argval} is not defined{perhaps}."
-                yield LintError(path, line or code.co_firstlineno, sentence)
+        for instruction in instructions[code]:
+            if instruction.opname == "LOAD_GLOBAL" and instruction.argval not in defined_names:
+                line = instruction.positions.lineno if instruction.positions else None
+                suggestion = _did_you_mean(instruction.argval, {*defined_names, *code.co_varnames})
+                message = f"{instruction.argval} is not defined{suggestion}."
+                yield LintError(path, line or code.co_firstlineno, message)
 
 
 # -- Unknown attributes and arguments -------------------------------------------------------------
@@ -171,17 +173,21 @@ def _find_unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
     nodes = [node for text in analysis.sources for node in ast.walk(text.tree)]
     attributes = [item for item in nodes if isinstance(item, ast.Attribute)]
     # Attributes that the script assigns, or names in a string, may exist.
-    own = {item.attr for item in attributes if _is_assigned(item)}
-    own |= {str(item.value) for item in nodes if isinstance(item, ast.Constant)}
+    assigned_names = {item.attr for item in attributes if _is_assigned(item)}
+    assigned_names |= {str(item.value) for item in nodes if isinstance(item, ast.Constant)}
     for item in attributes:
         kind = analysis.infer_expression_type(item.value)
-        if kind is None or item.attr in own:
+        if kind is None or item.attr in assigned_names:
             continue
-        known = {*dir(kind), *read_class_members(kind)}
-        if item.attr not in known and not issubclass(kind, Enum):
-            is_given = analysis.infer_api_class(item.value) is not None
-            owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(item.value)}`"
-            message = f"{owner} has no attribute `{item.attr}`{_did_you_mean(item.attr, known)}."
+        known_names = {*dir(kind), *read_class_members(kind)}
+        if item.attr not in known_names and not issubclass(kind, Enum):
+            is_api_object = analysis.infer_api_class(item.value) is not None
+            owner = (
+                f"a {kind.__name__.lower()}" if is_api_object else f"`{ast.unparse(item.value)}`"
+            )
+            message = (
+                f"{owner} has no attribute `{item.attr}`{_did_you_mean(item.attr, known_names)}."
+            )
             yield LintError(analysis.source_file_of_node(item).path, item.lineno, message)
 
 
@@ -191,12 +197,12 @@ def _find_read_only_assignments(analysis: ScriptAnalysis) -> Iterator[LintError]
         if isinstance(node, ast.Attribute) and _is_assigned(node):
             member = analysis.resolve_api_member(node)
             if member is not None and member.is_read_only:
-                advice = (
+                hint = (
                     f": use {SETTER_BY_PROPERTY[name]}()"
                     if (name := _property_with_setter(node))
                     else ""
                 )
-                message = f"`{ast.unparse(node)}` is read-only{advice}."
+                message = f"`{ast.unparse(node)}` is read-only{hint}."
                 yield LintError(analysis.source_file_of_node(node).path, node.lineno, message)
 
 
@@ -234,13 +240,15 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
             signature.bind(*call.args, **dict.fromkeys(filter(None, names)))
         except TypeError as error:
             parameter_names = {*signature.parameters}
-            odd = next((name for name in names if name and name not in parameter_names), "")
-            wrong = (
-                f"has no parameter `{odd}`{_did_you_mean(odd, parameter_names)}"
-                if odd
+            unknown_name = next(
+                (name for name in names if name and name not in parameter_names), ""
+            )
+            problem = (
+                f"has no parameter `{unknown_name}`{_did_you_mean(unknown_name, parameter_names)}"
+                if unknown_name
                 else f"is {error}"
             )
-            message = f"`{call.func.attr}` {wrong}."
+            message = f"`{call.func.attr}` {problem}."
             yield LintError(
                 analysis.source_file_of_node(call).path,
                 call.lineno,
@@ -253,37 +261,41 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
 
 def _find_missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each awaitable that is never awaited."""
-    givers = _functions_returning_awaitables(analysis)
+    wrappers = _functions_returning_awaitables(analysis)
     for call in analysis.calls:
-        awaitable_name = _awaitable_call_name(analysis, call, givers)
+        awaitable_name = _awaitable_call_name(analysis, call, wrappers)
         if awaitable_name and _is_await_missing(
             analysis, call, await_optional=awaitable_name in OPTIONAL_AWAIT_METHODS
         ):
             name = ast.unparse(call.func)
-            inside = isinstance(analysis.enclosing_function(call), ast.AsyncFunctionDef)
-            where = "" if inside else " in an `async def`"
-            message = f"{name}() is never awaited: write `await {name}(...)`{where}."
+            is_in_async = isinstance(analysis.enclosing_function(call), ast.AsyncFunctionDef)
+            suffix = "" if is_in_async else " in an `async def`"
+            message = f"{name}() is never awaited: write `await {name}(...)`{suffix}."
             yield LintError(analysis.source_file_of_node(call).path, call.lineno, message)
 
 
 def _functions_returning_awaitables(analysis: ScriptAnalysis) -> set[ast.AST]:
     """Return the non-async functions that return an awaitable."""
-    found: set[ast.AST] = set()
-    passed_on = {
-        call: by
+    wrappers: set[ast.AST] = set()
+    returner_by_call = {
+        call: returner
         for call in analysis.calls
-        if (by := _function_returning_call_result(analysis, call))
+        if (returner := _function_returning_call_result(analysis, call))
     }
-    waiting = [by for call, by in passed_on.items() if _awaitable_call_name(analysis, call, found)]
+    pending = [
+        returner
+        for call, returner in returner_by_call.items()
+        if _awaitable_call_name(analysis, call, wrappers)
+    ]
     callers: dict[ast.AST | None, list[ast.AST]] = {}
-    for call, by in passed_on.items():
-        callers.setdefault(analysis.resolve_called_function(call), []).append(by)
-    while waiting:
-        function = waiting.pop()
-        if function not in found:
-            found.add(function)
-            waiting += callers.get(function, ())
-    return found
+    for call, returner in returner_by_call.items():
+        callers.setdefault(analysis.resolve_called_function(call), []).append(returner)
+    while pending:
+        function = pending.pop()
+        if function not in wrappers:
+            wrappers.add(function)
+            pending += callers.get(function, ())
+    return wrappers
 
 
 def _is_server_or_request(analysis: ScriptAnalysis, node: ast.expr) -> bool:
@@ -296,17 +308,17 @@ def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set
     function = call.func
     if isinstance(function, ast.Attribute) and _is_server_or_request(analysis, function.value):
         member = analysis.resolve_api_member(function)
-        is_wanted = function.attr in OPTIONAL_AWAIT_METHODS or (
+        is_awaitable = function.attr in OPTIONAL_AWAIT_METHODS or (
             member is not None and member.is_awaitable
         )
-        return function.attr if is_wanted else ""
-    called = analysis.resolve_called_function(call)
-    is_async = isinstance(called, ast.AsyncFunctionDef)
-    if called in analysis.generator_functions:
+        return function.attr if is_awaitable else ""
+    callee = analysis.resolve_called_function(call)
+    is_async = isinstance(callee, ast.AsyncFunctionDef)
+    if callee in analysis.generator_functions:
         return ""  # a generator is iterated with `async for`, not awaited
     if (
         is_async
-        or called in wrappers
+        or callee in wrappers
         or inspect.iscoroutinefunction(analysis.static_value(function))
     ):
         return ast.unparse(function)
@@ -318,13 +330,13 @@ def _function_returning_call_result(analysis: ScriptAnalysis, call: ast.Call) ->
     or None if there is none.
     """
     node: ast.AST = call
-    for above in analysis.ancestor_nodes(call):
-        if isinstance(above, ast.Return):
-            function = analysis.enclosing_function(above)
+    for ancestor in analysis.ancestor_nodes(call):
+        if isinstance(ancestor, ast.Return):
+            function = analysis.enclosing_function(ancestor)
             return function if isinstance(function, ast.FunctionDef) else None
-        if not _propagates_value(above, node):
+        if not _propagates_value(ancestor, node):
             return None
-        node = above
+        node = ancestor
     return None
 
 
@@ -339,26 +351,28 @@ def _propagates_value(node: ast.AST, child: ast.AST) -> bool:
 
 def _is_await_missing(analysis: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
     """Return True if an awaitable is discarded, or used as if it were its result."""
-    above = analysis.parent_node(node)
-    while above is not None and _propagates_value(above, node):
-        node, above = above, analysis.parent_node(above)
-    if isinstance(above, ast.Expr):
+    parent = analysis.parent_node(node)
+    while parent is not None and _propagates_value(parent, node):
+        node, parent = parent, analysis.parent_node(parent)
+    if isinstance(parent, ast.Expr):
         return not await_optional
     # the caller of an async function would get the awaitable, not its result
-    if isinstance(above, ast.Return):
-        within = isinstance(analysis.enclosing_function(above), ast.AsyncFunctionDef)
-        return within and not await_optional
-    if isinstance(above, ast.Assign | ast.AnnAssign):
-        target = above.target if isinstance(above, ast.AnnAssign) else above.targets[0]
+    if isinstance(parent, ast.Return):
+        is_in_async = isinstance(analysis.enclosing_function(parent), ast.AsyncFunctionDef)
+        return is_in_async and not await_optional
+    if isinstance(parent, ast.Assign | ast.AnnAssign):
+        target = parent.target if isinstance(parent, ast.AnnAssign) else parent.targets[0]
         return isinstance(target, ast.Name) and _is_never_awaited(analysis, target, await_optional)
-    return _consumes_value(above, node)
+    return _consumes_value(parent, node)
 
 
 def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional: bool) -> bool:
     """Return True if an awaitable in a variable is unused, or used without being awaited."""
     function = analysis.enclosing_function(target)
     uses = analysis.variable_reads.get((analysis.defining_scope(target), target.id), [])
-    if any(isinstance(above, ast.Await) for use in uses for above in analysis.ancestor_nodes(use)):
+    if any(
+        isinstance(ancestor, ast.Await) for use in uses for ancestor in analysis.ancestor_nodes(use)
+    ):
         return False
     if any(_consumes_value(analysis.parent_node(use), use) for use in uses):
         # The result of `relay` may be read after the script has awaited something else.
@@ -416,7 +430,7 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
 def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
     """Yield warnings about media features that the script uses but are not configured."""
     calls = ScriptAnalysis(script, path)
-    danger = (
+    risk = (
         "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
         "if `request.came_by_our_route` is true"
         if calls.uses_named_handlers
@@ -425,25 +439,25 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
     )
     for call in find_open_relays(calls):
         location = f"{calls.source_file_of_node(call).path}:{call.lineno}"
-        yield f"warning: possible open relay at {location}: relay() {danger}"
+        yield f"warning: possible open relay at {location}: relay() {risk}"
     needs_queue = set(script.on_event) - {"call_started", "call_ended"}
     if needs_queue and not config.control.history_hours and not config.webhook.url:
         names = ", ".join(sorted(needs_queue))
         yield f"on_event() with [control] history_hours = 0 and no webhook misses {names}"
     if {"call_started", "call_ended"} & set(script.on_event) and not config.dialog.enabled:
         yield "on_event() without [dialog] enabled = true misses call_started and call_ended"
-    called = {
+    called_names = {
         ast.unparse(call.func).rpartition(".")[2]
         for call in calls.calls
         # with `music`, a media server plays it
         if all(keyword.arg != "music" for keyword in call.keywords)
     }
     media = config.media
-    has = {"rtpengine": media.rtpengine or media.table, "music": media.music}
-    if "park" in called and not all(has.values()):
-        lacking = " and ".join(name for name, value in has.items() if not value)
-        yield f"park() without [media] {lacking}: parked callers hear silence"
-    if "anchor_media" in called and not has["rtpengine"]:
+    media_settings = {"rtpengine": media.rtpengine or media.table, "music": media.music}
+    if "park" in called_names and not all(media_settings.values()):
+        missing = " and ".join(name for name, value in media_settings.items() if not value)
+        yield f"park() without [media] {missing}: parked callers hear silence"
+    if "anchor_media" in called_names and not media_settings["rtpengine"]:
         yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
 
 
@@ -452,11 +466,11 @@ def _find_unknown_sharing_tags(
 ) -> Iterator[LintError]:
     """Yield an error for each `@every` task whose sharing tag is not configured."""
     names = {*config.cluster.sharing_tag_names}
-    for work in script.periodic_tasks:
-        tag = work.every[1]  # type: ignore[attr-defined]
+    for task in script.periodic_tasks:
+        tag = task.every[1]  # type: ignore[attr-defined]
         if tag and tag not in names and config.cluster.is_clustering_enabled:
             message = f"every(): [cluster] tags does not list {tag}{_did_you_mean(tag, names)}."
-            yield LintError(path, inspect.unwrap(work).__code__.co_firstlineno, message)
+            yield LintError(path, inspect.unwrap(task).__code__.co_firstlineno, message)
 
 
 CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
@@ -472,8 +486,8 @@ def _as_str(value: object) -> str:
 def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
     name = _as_str(arguments.get("gateways"))
     tables = {
-        title
-        for title, item in config.gateways.items()
+        set_name
+        for set_name, item in config.gateways.items()
         if item.table not in {"", *TABLES_WITH_ONE_GATEWAY_SET}
     }
     names = set(config.gateways) - tables
@@ -508,8 +522,10 @@ def _check_dialog_profile(arguments: CallArguments, config: Config) -> str:
 
 
 def _check_dialog_profile_value(arguments: CallArguments, config: Config) -> str:
-    needs = _as_str(arguments.get("name")) in config.dialog.profiles and "value" not in arguments
-    return "the profile needs a value" if needs else _check_dialog_profile(arguments, config)
+    needs_value = (
+        _as_str(arguments.get("name")) in config.dialog.profiles and "value" not in arguments
+    )
+    return "the profile needs a value" if needs_value else _check_dialog_profile(arguments, config)
 
 
 def _check_rate_limit_pipe(arguments: CallArguments, config: Config) -> str:
@@ -604,7 +620,7 @@ CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[CallArguments, Config], st
 
 
 def _did_you_mean(name: str, valid_names: set[str]) -> str:
-    near = get_close_matches(
+    suggestions = get_close_matches(
         name, sorted(item for item in valid_names if not item.startswith("_")), 1
     )
-    return f": perhaps you mean {near[0]}" if near else ""
+    return f": perhaps you mean {suggestions[0]}" if suggestions else ""

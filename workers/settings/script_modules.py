@@ -21,8 +21,10 @@ def collect_used_names(script: CodeType, namespace: dict[str, object]) -> frozen
     """Return all names and attributes used by a script and its local modules' functions."""
     codes = [script]
     for names in find_local_modules(namespace).values():
-        own = [item for item in names.values() if defining_module_name(item) == names["__name__"]]
-        classes = [item for item in own if isinstance(item, type)]
+        local_objects = [
+            item for item in names.values() if defining_module_name(item) == names["__name__"]
+        ]
+        classes = [item for item in local_objects if isinstance(item, type)]
         for values in (names, *map(vars, classes)):
             codes += _function_code_objects(values.values())
     return frozenset(
@@ -32,9 +34,9 @@ def collect_used_names(script: CodeType, namespace: dict[str, object]) -> frozen
 
 def _function_code_objects(values: Iterable[object]) -> Iterator[CodeType]:
     """Yield the code of the functions in `values` and of the functions that they wrap."""
-    left, seen = [*values], set()
-    while left:
-        value = left.pop()
+    pending, seen = [*values], set()
+    while pending:
+        value = pending.pop()
         if id(value) in seen:
             continue
         seen.add(id(value))
@@ -43,11 +45,11 @@ def _function_code_objects(values: Iterable[object]) -> Iterator[CodeType]:
             # a decorator keeps the wrapped function in its closure
             for cell in value.__closure__ or ():
                 with suppress(ValueError):  # the cell is empty
-                    left.append(cell.cell_contents)
+                    pending.append(cell.cell_contents)
         if isinstance(value, staticmethod | classmethod):
-            left.append(value.__func__)
-        elif callable(value) and (inner := inspect.getattr_static(value, "__wrapped__", None)):
-            left.append(inner)
+            pending.append(value.__func__)
+        elif callable(value) and (wrapped := inspect.getattr_static(value, "__wrapped__", None)):
+            pending.append(wrapped)
 
 
 def walk_code_objects(code: CodeType) -> Iterator[CodeType]:
@@ -63,10 +65,10 @@ def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]
 
     The standard library, installed packages and sipherd itself are excluded.
     """
-    found: dict[Path, dict[str, object]] = {}
-    seen, left = set(), [names]
-    while left:
-        for value in left.pop().values():
+    namespaces: dict[Path, dict[str, object]] = {}
+    seen, pending = set(), [names]
+    while pending:
+        for value in pending.pop().values():
             name = value.__name__ if isinstance(value, ModuleType) else defining_module_name(value)
             module = sys.modules.get(name)
             if name in seen or module is None or name.partition(".")[0] in SIPHERD_PACKAGES:
@@ -76,11 +78,11 @@ def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]
             if path.suffix == ".py" and not any(
                 path.is_relative_to(library_path) for library_path in PYTHON_LIBRARY_DIRECTORIES
             ):
-                found[path] = vars(module)
-                left.append(vars(module))
+                namespaces[path] = vars(module)
+                pending.append(vars(module))
             elif not path.name and hasattr(module, "__path__"):  # a namespace package
-                left.append(vars(module))
-    return found
+                pending.append(vars(module))
+    return namespaces
 
 
 def defining_module_name(value: object) -> str:

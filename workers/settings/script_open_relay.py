@@ -164,16 +164,16 @@ class _RelayPathTracer:
         a known value only if all blocks that continue agree on it.
         """
         outcomes = [dict(variables) for _ in blocks]
-        alive = [
+        continuing = [
             item
             for block, item in zip(blocks, outcomes, strict=True)
             if self._trace_block(block, item)
         ]
-        for name in {name for item in alive for name in item}:
+        for name in {name for item in continuing for name in item}:
             variables[name] = _value_if_all_equal(
-                [item.get(name, _UNKNOWN_VALUE) for item in alive]
+                [item.get(name, _UNKNOWN_VALUE) for item in continuing]
             )
-        return bool(alive)
+        return bool(continuing)
 
     def _evaluate(self, node: ast.expr, variables: ValuesByVariableName) -> object:
         match node:
@@ -211,12 +211,12 @@ class _RelayPathTracer:
         return _UNKNOWN_VALUE
 
     def _evaluate_bool_op(self, node: ast.BoolOp, variables: ValuesByVariableName) -> object:
-        deciding = isinstance(node.op, ast.Or)
+        short_circuit_value = isinstance(node.op, ast.Or)
         is_certain, value = True, _UNKNOWN_VALUE
         for operand in node.values:
             value = self._evaluate(operand, variables)
-            if _static_truth_value(value) is deciding:
-                return value if is_certain else deciding
+            if _static_truth_value(value) is short_circuit_value:
+                return value if is_certain else short_circuit_value
             is_certain &= value is not _UNKNOWN_VALUE
         return value if is_certain else _UNKNOWN_VALUE
 
@@ -237,8 +237,10 @@ class _RelayPathTracer:
             case ast.Attribute(value=owner, attr="relay") if (
                 self._analysis.infer_api_class(owner) in REQUEST_CLASSES
             ):
-                routing = ("targets", "next_hop", None)
-                routing_arguments = [item.value for item in call.keywords if item.arg in routing]
+                routing_keywords = ("targets", "next_hop", None)
+                routing_arguments = [
+                    item.value for item in call.keywords if item.arg in routing_keywords
+                ]
                 return all(
                     ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments)
                 )

@@ -44,33 +44,33 @@ class ClassMember(NamedTuple):
 @cache
 def read_class_members(cls: type) -> dict[str, ClassMember]:
     """Return the attributes and methods of a sipherd class, str or bytes, by name."""
-    found: dict[str, ClassMember] = {}
+    members: dict[str, ClassMember] = {}
     if cls in (bytes, str):
         changed = {"decode": str, "encode": bytes} | dict.fromkeys(TYPE_PRESERVING_METHODS, cls)
         methods = (name for name in dir(cls) if callable(getattr(cls, name)))
         return {name: ClassMember(changed.get(name), Signature()) for name in methods}
     if not cls.__module__.startswith(SIPHERD_PREFIXES):
-        return found
+        return members
     for base in reversed(cls.__bases__):
         if base.__module__.startswith(SIPHERD_PREFIXES):
-            found |= read_class_members(base)
+            members |= read_class_members(base)
     source = SOURCE_ROOT_DIRECTORY.joinpath(*cls.__module__.split(".")).with_suffix(".py")
     if not source.exists():
-        return found
-    tree, declared = ast.parse(source.read_bytes()), source.with_suffix(".pxd")
+        return members
+    tree, pxd_path = ast.parse(source.read_bytes()), source.with_suffix(".pxd")
     names = dict(_imported_names(tree.body))
-    if declared.exists():
-        text = declared.read_text(encoding="utf-8")
+    if pxd_path.exists():
+        text = pxd_path.read_text(encoding="utf-8")
         names |= {
             name.strip(): module
-            for module, several, single in CIMPORT_PATTERN.findall(text)
-            for name in (several or single).split(",")
+            for module, name_list, single_name in CIMPORT_PATTERN.findall(text)
+            for name in (name_list or single_name).split(",")
         }
-        found |= _pxd_fields(text, cls, names)
+        members |= _pxd_fields(text, cls, names)
     for node in tree.body:
         if isinstance(node, ast.ClassDef) and node.name == cls.__name__:
-            found |= dict(_members_defined_in_class_body(node, cls, names, found))
-    return found
+            members |= dict(_members_defined_in_class_body(node, cls, names, members))
+    return members
 
 
 def _imported_names(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
@@ -87,8 +87,8 @@ def _pxd_fields(text: str, owner: type, names: Mapping[str, str]) -> dict[str, C
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
         name.strip(): ClassMember(_resolve_type(kind, owner, names))
-        for kind, several in PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
-        for name in several.split(",")
+        for kind, name_list in PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
+        for name in name_list.split(",")
     }
 
 
@@ -152,30 +152,39 @@ def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | No
     if name in BUILTIN_TYPES:
         return BUILTIN_TYPES[name]
     module = names.get(name, owner.__module__)
-    found = (
+    resolved = (
         getattr(import_module(module), name, None) if module.startswith(SIPHERD_PREFIXES) else None
     )
-    return found if isinstance(found, type) else None
+    return resolved if isinstance(resolved, type) else None
 
 
 def _signature(arguments: ast.arguments, parameter_types: Mapping[str, type | None]) -> Signature:
     """Build a method's signature without `self`, annotated with the parameter types."""
     positional = arguments.posonlyargs + arguments.args
-    first = len(positional) - len(arguments.defaults)  # index of the first optional parameter
+    first_optional = len(positional) - len(
+        arguments.defaults
+    )  # index of the first optional parameter
     parameters = [
         Parameter(
-            item.arg, Parameter.POSITIONAL_OR_KEYWORD, default=at if at >= first else _NO_DEFAULT
+            parameter.arg,
+            Parameter.POSITIONAL_OR_KEYWORD,
+            default=index if index >= first_optional else _NO_DEFAULT,
         )
-        for at, item in enumerate(positional)
+        for index, parameter in enumerate(positional)
     ][1:]
     parameters += [
         Parameter(
-            item.arg, Parameter.KEYWORD_ONLY, default=_NO_DEFAULT if default is None else default
+            parameter.arg,
+            Parameter.KEYWORD_ONLY,
+            default=_NO_DEFAULT if default is None else default,
         )
-        for item, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
+        for parameter, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
     ]
     if arguments.kwarg:
         parameters.append(Parameter(arguments.kwarg.arg, Parameter.VAR_KEYWORD))
     return Signature(
-        [item.replace(annotation=parameter_types.get(item.name)) for item in parameters]
+        [
+            parameter.replace(annotation=parameter_types.get(parameter.name))
+            for parameter in parameters
+        ]
     )

@@ -105,14 +105,14 @@ def _check_match_statement(analysis: ScriptAnalysis, node: ast.Match) -> Iterato
 def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
     """Return an expression's static value, or those of its elements if it is a collection."""
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
-        return [analysis.static_value(elt) for elt in node.elts]
-    found = analysis.static_value(node)
-    is_fixed = isinstance(found, set | list | dict) and _is_collection_never_modified(
+        return [analysis.static_value(element) for element in node.elts]
+    value = analysis.static_value(node)
+    is_fixed = isinstance(value, set | list | dict) and _is_collection_never_modified(
         analysis, node
     )
-    if isinstance(found, Collection) and (is_fixed or isinstance(found, tuple | frozenset)):
-        return [*found]
-    return [found]
+    if isinstance(value, Collection) and (is_fixed or isinstance(value, tuple | frozenset)):
+        return [*value]
+    return [value]
 
 
 def _is_collection_never_modified(analysis: ScriptAnalysis, node: ast.expr) -> bool:
@@ -140,9 +140,12 @@ def _all_have_str_bytes_mismatch(values: list[object], kind: type) -> bool:
 def _check_concatenation(
     analysis: ScriptAnalysis, node: ast.expr, left: ast.expr, right: ast.expr
 ) -> Iterator[LintWarning]:
-    kind, found = analysis.infer_expression_type(left), [analysis.static_value(right)]
-    if kind in STRING_TYPES and _all_have_str_bytes_mismatch(found, kind):
-        yield node, f"{_describe_type(left, kind)}: write {_format_literal_as_type(kind, found[0])}"
+    kind, values = analysis.infer_expression_type(left), [analysis.static_value(right)]
+    if kind in STRING_TYPES and _all_have_str_bytes_mismatch(values, kind):
+        yield (
+            node,
+            f"{_describe_type(left, kind)}: write {_format_literal_as_type(kind, values[0])}",
+        )
 
 
 def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
@@ -152,25 +155,25 @@ def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterato
     kind = analysis.infer_expression_type(function.value)
     if kind is None or kind not in STRING_TYPES:
         return
-    for item in call.args:
-        found = _static_values(analysis, item)
-        if _all_have_str_bytes_mismatch(found, kind):
+    for argument in call.args:
+        values = _static_values(analysis, argument)
+        if _all_have_str_bytes_mismatch(values, kind):
             yield (
                 call,
                 f"{_describe_type(function.value, kind)}: write "
-                f"{_format_literal_as_type(kind, found[0])}",
+                f"{_format_literal_as_type(kind, values[0])}",
             )
 
 
 def _check_uncalled_method(analysis: ScriptAnalysis, node: ast.Attribute) -> Iterator[LintWarning]:
-    member, above = analysis.resolve_api_member(node), analysis.parent_node(node)
+    member, parent = analysis.resolve_api_member(node), analysis.parent_node(node)
     if member is None or member.signature is None:
         return
-    is_asked = isinstance(above, ast.If | ast.IfExp | ast.While) and node is above.test
-    is_asked |= isinstance(above, ast.UnaryOp | ast.Await | ast.Expr)
-    if isinstance(above, ast.BoolOp) and isinstance(above.op, ast.And):
-        is_asked = node is not above.values[-1]
-    if is_asked:
+    is_condition = isinstance(parent, ast.If | ast.IfExp | ast.While) and node is parent.test
+    is_condition |= isinstance(parent, ast.UnaryOp | ast.Await | ast.Expr)
+    if isinstance(parent, ast.BoolOp) and isinstance(parent.op, ast.And):
+        is_condition = node is not parent.values[-1]
+    if is_condition:
         name = ast.unparse(node)
         yield node, f"`{name}` is not called: write `{name}()`"
 
@@ -186,14 +189,14 @@ def _check_argument_types(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[
         (str(keyword.arg), keyword.value) for keyword in call.keywords if keyword.arg in parameters
     ]
     for name, node in pairs:
-        kind, found = parameters[name].annotation, analysis.static_value(node)
-        if kind in PARAMETER_DESCRIPTIONS and isinstance(found, STRING_TYPES):
-            text = _format_literal_as_type(int, found)
-            advice = f"write {text}" if text.isdigit() else f"{found!r} is not one"
+        kind, value = parameters[name].annotation, analysis.static_value(node)
+        if kind in PARAMETER_DESCRIPTIONS and isinstance(value, STRING_TYPES):
+            text = _format_literal_as_type(int, value)
+            hint = f"write {text}" if text.isdigit() else f"{value!r} is not one"
             yield (
                 call,
                 f"`{ast.unparse(call.func)}` takes {PARAMETER_DESCRIPTIONS[kind]} as "
-                f"`{name}`: {advice}",
+                f"`{name}`: {hint}",
             )
 
 

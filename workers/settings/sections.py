@@ -46,10 +46,10 @@ class _LazyValidation:
     def __get_pydantic_core_schema__(
         self, section: type[Section], handler: GetCoreSchemaHandler
     ) -> CoreSchema:
-        def checked(value: Any, info: ValidationInfo) -> Section:
+        def validate(value: Any, info: ValidationInfo) -> Section:
             return section.model_validate(value, context=info.context)
 
-        return core_schema.with_info_plain_validator_function(checked)
+        return core_schema.with_info_plain_validator_function(validate)
 
 
 LazilyValidatedSection = Annotated[AnySection, _LazyValidation()]
@@ -130,8 +130,8 @@ class Config(Section):
     @property
     def max_registration_seconds(self) -> int:
         """The maximum lifetime of a registered contact, in seconds."""
-        longest = self.push.max_expires if self.push.supported_providers else 0
-        return max(self.registrar.max_expires, longest)
+        push_max_expires = self.push.max_expires if self.push.supported_providers else 0
+        return max(self.registrar.max_expires, push_max_expires)
 
     @property
     def needs_lookup_process(self) -> bool:

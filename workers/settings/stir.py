@@ -93,8 +93,8 @@ class StirSettings(Section):
         whenever any of them does.
         """
         contents = self.file_contents
-        trust = contents.get("authorities"), contents.get("revoked"), self.repositories
-        return sha256(repr(trust).encode()).hexdigest()
+        trust_inputs = contents.get("authorities"), contents.get("revoked"), self.repositories
+        return sha256(repr(trust_inputs).encode()).hexdigest()
 
 
 def _read_size_limited_file(path: Path) -> bytes:
@@ -150,6 +150,6 @@ def stir_warnings(settings: StirSettings, now: float) -> Iterator[str]:
         from workers.settings.stir_files import load_crls
 
         for crl in load_crls(settings.file_contents["revoked"]):
-            due = crl.next_update_utc
-            if due is not None and due.timestamp() < now:
-                yield f"[stir] revoked has a list whose next update was due on {due:%Y-%m-%d}"
+            due_at = crl.next_update_utc
+            if due_at is not None and due_at.timestamp() < now:
+                yield f"[stir] revoked has a list whose next update was due on {due_at:%Y-%m-%d}"

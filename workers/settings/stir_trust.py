@@ -74,8 +74,8 @@ class TrustStore:
             return failed_certificate_result(
                 STATUS_UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now
             )
-        ends = [item.not_valid_after_utc.timestamp() for item in chain]
-        expires_at = min(now + VALID_CERTIFICATE_CACHE_S, *ends)
+        expiry_times = [item.not_valid_after_utc.timestamp() for item in chain]
+        expires_at = min(now + VALID_CERTIFICATE_CACHE_S, *expiry_times)
         return CertificateResult(
             STATUS_VERIFIED, expires_at, "", public_key, provider, self.trust_id
         )

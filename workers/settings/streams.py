@@ -42,8 +42,8 @@ def _normalize_origin(value: str) -> str:
         raise ValueError('is not a web origin: write "https://phone.example.com"')
     host = f"[{host}]" if ":" in host else host
     http_scheme = {"ws": "http", "wss": "https"}.get(parts.scheme, parts.scheme)
-    is_usual = not port or port == DEFAULT_PORTS.get(http_scheme)
-    return f"{http_scheme}://{host}" if is_usual else f"{http_scheme}://{host}:{port}"
+    is_default_port = not port or port == DEFAULT_PORTS.get(http_scheme)
+    return f"{http_scheme}://{host}" if is_default_port else f"{http_scheme}://{host}:{port}"
 
 
 def _normalize_origin_leniently(value: str) -> str:
@@ -125,13 +125,13 @@ class StreamSettings(Section):
     @property
     def origin_errors(self) -> list[str]:
         """An error message for each entry of `origins` that can never match."""
-        found = []
+        errors = []
         for origin in self.origins:
             try:
                 _normalize_origin(origin)
             except ValueError as error:
-                found.append(f'[streams] origins: "{origin}" {error}.')
-        return found
+                errors.append(f'[streams] origins: "{origin}" {error}.')
+        return errors
 
 
 class CertificatePair(Section):

@@ -71,10 +71,10 @@ def runtime_dir(path: Path) -> Path:
 
 def _node_section_from_invalid_toml(text: str) -> object:
     """Extract `[node] runtime_dir` from a file that is not valid TOML as a whole."""
-    if number := find_key_lines(text).get(("node", "runtime_dir")):
+    if line_number := find_key_lines(text).get(("node", "runtime_dir")):
         with suppress(tomllib.TOMLDecodeError):
-            found = tomllib.loads(text.split("\n")[number - 1])
-            return found.get("node", found)
+            parsed = tomllib.loads(text.split("\n")[line_number - 1])
+            return parsed.get("node", parsed)
     return {}
 
 
@@ -84,16 +84,16 @@ def _format_syntax_error(path: Path, reason: str, text: str) -> str:
         return f"{path}: {reason}."
     lines = text.split("\n")
     if match[2] is None:
-        last = len(lines) - text.endswith("\n")
-        return f"{path}:{last}: invalid TOML: {match[1]}."
-    found = lines[int(match[2]) - 1][int(match[3]) - 1 :][:1]
-    if not found.isascii():
-        advice = f"{_describe_character(found)} is allowed only in quotes and comments"
+        last_line = len(lines) - text.endswith("\n")
+        return f"{path}:{last_line}: invalid TOML: {match[1]}."
+    character = lines[int(match[2]) - 1][int(match[3]) - 1 :][:1]
+    if not character.isascii():
+        hint = f"{_describe_character(character)} is allowed only in quotes and comments"
     elif match[1].startswith("Cannot declare"):
-        advice = "merge the two sections"
+        hint = "merge the two sections"
     else:
-        advice = SYNTAX_ERROR_HINTS.get(match[1], "")
-    return f"{path}:{match[2]}: invalid TOML: {match[1]}{advice and f'; {advice}'}."
+        hint = SYNTAX_ERROR_HINTS.get(match[1], "")
+    return f"{path}:{match[2]}: invalid TOML: {match[1]}{hint and f'; {hint}'}."
 
 
 def _describe_character(character: str) -> str:

@@ -20,13 +20,13 @@ def find_key_lines(text: str) -> KeyLineNumbers:
 
     The path of a table in an array of tables includes its index, counted from 0.
     """
-    found: KeyLineNumbers = {}
-    last: dict[tuple[str, ...], int] = {}  # latest index of each array of tables
+    line_numbers: KeyLineNumbers = {}
+    last_index: dict[tuple[str, ...], int] = {}  # latest index of each array of tables
     table: tuple[str, ...] = ()
-    depth, quotes = 0, ""
-    for number, line in enumerate(text.split("\n"), 1):
-        if quotes:
-            quotes = "" if quotes in line else quotes
+    depth, open_quotes = 0, ""
+    for line_number, line in enumerate(text.split("\n"), 1):
+        if open_quotes:
+            open_quotes = "" if open_quotes in line else open_quotes
             continue
         if depth == 0:
             if header := _TABLE_HEADER_PATTERN.match(line):
@@ -34,19 +34,21 @@ def find_key_lines(text: str) -> KeyLineNumbers:
                 table = ()
                 for part in outer:
                     table += (part,)
-                    table += (str(last[table]),) if table in last else ()
+                    table += (str(last_index[table]),) if table in last_index else ()
                 table += (name,)
-                found.setdefault(table, number)
+                line_numbers.setdefault(table, line_number)
                 if line.lstrip().startswith("[["):
-                    last[table] = last.get(table, -1) + 1
-                    table += (str(last[table]),)
-                    found[table] = number
+                    last_index[table] = last_index.get(table, -1) + 1
+                    table += (str(last_index[table]),)
+                    line_numbers[table] = line_number
                 continue
             if key := _KEY_ASSIGNMENT_PATTERN.match(line):
-                found.setdefault(table + _split_key(key[1]), number)
-        quotes = next((mark for mark in _MULTILINE_QUOTES if line.count(mark) % 2), "")
+                line_numbers.setdefault(table + _split_key(key[1]), line_number)
+        open_quotes = next(
+            (delimiter for delimiter in _MULTILINE_QUOTES if line.count(delimiter) % 2), ""
+        )
         depth = max(0, depth + _bracket_balance(line))
-    return found
+    return line_numbers
 
 
 def line_of_key(key_lines: KeyLineNumbers, path: tuple[str, ...]) -> int | None:
@@ -65,5 +67,7 @@ def _split_key(name: str) -> tuple[str, ...]:
 
 def _bracket_balance(line: str) -> int:
     """Return the net number of array and inline table brackets that a line opens."""
-    bare = _QUOTED_STRING_PATTERN.sub("", line).partition("#")[0]
-    return sum(bare.count(mark) for mark in "[{") - sum(bare.count(mark) for mark in "]}")
+    code = _QUOTED_STRING_PATTERN.sub("", line).partition("#")[0]
+    return sum(code.count(bracket) for bracket in "[{") - sum(
+        code.count(bracket) for bracket in "]}"
+    )

@@ -79,25 +79,25 @@ def _parse_listen_address(default_port: int, value: object) -> Endpoint:
     """Parse a listener with an optional advertised address: "10.0.0.5:5060=203.0.113.5:5060"."""
     if not isinstance(value, str) or "=" not in value:
         return parse_endpoint(value, default_port)
-    own, _, advertised = value.partition("=")
-    listener = parse_endpoint(own.strip(), default_port)
-    known = parse_endpoint(advertised.strip(), listener.port)
-    if ipaddress.ip_address(known.host).is_unspecified:
+    local, _, advertised = value.partition("=")
+    listener = parse_endpoint(local.strip(), default_port)
+    public = parse_endpoint(advertised.strip(), listener.port)
+    if ipaddress.ip_address(public.host).is_unspecified:
         raise ValueError("has a wildcard as its advertised address")
-    if (":" in known.host) != (":" in listener.host):
+    if (":" in public.host) != (":" in listener.host):
         raise ValueError("has an advertised address of a different IP family")
-    return Endpoint(listener.host, listener.port, known)
+    return Endpoint(listener.host, listener.port, public)
 
 
 def _split_endpoint(value: str, default_port: int) -> tuple[str, int]:
     bracketed = re.fullmatch(r"\[([^\[\]]*)\](?::(\d+))?", value)
-    plain = bracketed or re.fullmatch(r"([^:\[\]]*)(?::(\d+))?", value)
-    if plain is None:
+    match = bracketed or re.fullmatch(r"([^:\[\]]*)(?::(\d+))?", value)
+    if match is None:
         raise ValueError('is not an IP address: write "192.0.2.1:5060" or "[2001:db8::1]:5060"')
-    port = int(plain[2] or default_port)
+    port = int(match[2] or default_port)
     if not 0 < port < 65_536:
         raise ValueError("has a port outside 1 to 65535")
-    return plain[1], port
+    return match[1], port
 
 
 def _parse_name_server(value: object) -> Endpoint:

@@ -8,6 +8,6 @@ from __future__ import annotations
 from workers.runtime.child import ChildProcessContext, import_entry_point
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
-    return import_entry_point("workers.storage.process", "serve")(child)
+    return import_entry_point("workers.storage.process", "serve")(process_context)

@@ -41,30 +41,32 @@ def select_new_rows(
     """Deduplicate CDR rows by call: return those that must be inserted, and delete from the
     database any earlier rows that they supersede.
     """
-    best: dict[int, CdrRow] = {}
+    best_by_call: dict[int, CdrRow] = {}
     for row in rows:
         call = _call_identity_hash(row.cdr)
-        if call not in best or cdr_precedence(row.cdr) > cdr_precedence(best[call].cdr):
-            best[call] = row
+        if call not in best_by_call or cdr_precedence(row.cdr) > cdr_precedence(
+            best_by_call[call].cdr
+        ):
+            best_by_call[call] = row
     _cdr_index_table.create(connection, checkfirst=True)
     for stored in connection.execute(
-        select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best))
+        select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best_by_call))
     ).all():
-        if cdr_precedence(best[stored.id].cdr) <= stored.cdr_rank:
-            del best[stored.id]
+        if cdr_precedence(best_by_call[stored.id].cdr) <= stored.cdr_rank:
+            del best_by_call[stored.id]
         else:
             table_name, values = orjson.loads(stored.row_key)
             _delete_one_row(connection, tables[table_name], values)
             connection.execute(delete(_cdr_index_table).where(_cdr_index_table.c.id == stored.id))
-    if best:
-        entries = [_index_entry(call, row) for call, row in best.items()]
+    if best_by_call:
+        entries = [_index_entry(call, row) for call, row in best_by_call.items()]
         connection.execute(insert(_cdr_index_table), entries)
         # by the oldest of the batch, because one node's clock may have been far ahead
         cutoff = min(entry["ended_at"] for entry in entries) - CDR_INDEX_RETENTION_S
         connection.execute(
             delete(_cdr_index_table).where(_cdr_index_table.c.ended_at < max(cutoff, 0))
         )
-    return list(best.values())
+    return list(best_by_call.values())
 
 
 def _call_identity_hash(cdr: CdrFields) -> int:
@@ -90,6 +92,6 @@ def _delete_one_row(connection: Connection, table: Table, values: Mapping[str, A
         return
     matches = [table.c[name] == literal(values[name], table.c[name].type) for name in values]
     if "id" in table.c:
-        first = connection.execute(select(table.c.id).where(*matches).limit(1)).scalar()
-        matches = [table.c.id == first]
+        first_match = connection.execute(select(table.c.id).where(*matches).limit(1)).scalar()
+        matches = [table.c.id == first_match]
     connection.execute(delete(table).where(*matches))

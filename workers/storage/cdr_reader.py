@@ -48,18 +48,26 @@ class CdrFileReader:
         """
         with ExitStack() as stack:
             files = self._open_files(stack, start is not None)
-            ids = [top.first_dialog_id for top, _, _ in files]
-            first = (
+            ids = [file_start.first_dialog_id for file_start, _, _ in files]
+            first_index = (
                 ids.index(start.first_dialog_id) if start and start.first_dialog_id in ids else 0
             )
-            for top, path, file in files[first:]:
-                if start and top.first_call_end_ms < start.first_call_end_ms and path != self.path:
+            for file_start, path, file in files[first_index:]:
+                if (
+                    start
+                    and file_start.first_call_end_ms < start.first_call_end_ms
+                    and path != self.path
+                ):
                     continue
-                is_begun = start is not None and start.first_dialog_id == top.first_dialog_id
-                position = start.byte_offset if start and is_begun else 0
-                source = self._get_compressed_file(top, path) if _is_compressed(path) else file
+                is_resuming = (
+                    start is not None and start.first_dialog_id == file_start.first_dialog_id
+                )
+                position = start.byte_offset if start and is_resuming else 0
+                source = (
+                    self._get_compressed_file(file_start, path) if _is_compressed(path) else file
+                )
                 if lines := list(_read_lines(source, position)):
-                    end = top._replace(byte_offset=position + sum(map(len, lines)))
+                    end = file_start._replace(byte_offset=position + sum(map(len, lines)))
                     self._close_unused_compressed_file(source)
                     return [cdr for line in lines if (cdr := parse_cdr_line(line))], end
         self._close_unused_compressed_file(None)
@@ -77,15 +85,17 @@ class CdrFileReader:
         would return to a later copy of a file that it has already finished.
         """
         paths = self._list_files()
-        found: dict[CdrFilePosition, list[tuple[Path, BufferedIOBase]]] = {}
+        copies_by_start: dict[CdrFilePosition, list[tuple[Path, BufferedIOBase]]] = {}
         for path, _ in paths:
             if includes_compressed or not _is_compressed(path):
                 file = stack.enter_context(_open(path))
-                if top := _start_position(file):
-                    found.setdefault(top, []).append((path, file))
+                if file_start := _start_position(file):
+                    copies_by_start.setdefault(file_start, []).append((path, file))
         if paths != self._list_files():  # a file may have been missed
             raise OSError("the CDR files are being rotated")
-        return [(top, *each) for top, copies in found.items() for each in copies]
+        return [
+            (file_start, *copy) for file_start, copies in copies_by_start.items() for copy in copies
+        ]
 
     def _list_files(self) -> list[tuple[Path, int]]:
         paths = list_recent_rotated_files(self.path)
@@ -118,10 +128,10 @@ def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
     """Return the `CdrFilePosition` of a CDR file's first line, or None if that line is not a
     CDR.
     """
-    first = parse_cdr_line(next(_read_lines(file, 0), b""))
-    if not first:
+    first_cdr = parse_cdr_line(next(_read_lines(file, 0), b""))
+    if not first_cdr:
         return None
-    return CdrFilePosition(str(first["did"]), 0, round(first.get("end", 0) * 1_000))
+    return CdrFilePosition(str(first_cdr["did"]), 0, round(first_cdr.get("end", 0) * 1_000))
 
 
 def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:

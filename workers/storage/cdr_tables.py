@@ -42,8 +42,8 @@ def _cdr_to_row(
     Extra columns are filled from the CDR fields or variables of the same name. With `ascii_only`,
     text is escaped to ASCII.
     """
-    answered, ms_duration = cdr["answer"], round(cdr["duration"] * 1_000)
-    moment = answered or cdr["end"]
+    answered_at, ms_duration = cdr["answer"], round(cdr["duration"] * 1_000)
+    event_time = answered_at or cdr["end"]
     values: dict[str, Any] = {
         **cdr["variables"],
         **cdr,
@@ -53,9 +53,9 @@ def _cdr_to_row(
         "callid": cdr["call_id"],
         "sip_code": str(cdr["code"]),
         "sip_reason": cdr.get("phrase") or reason_phrase(cdr["code"]).decode(),
-        "time": clock.to_datetime_string(int(moment)),
+        "time": clock.to_datetime_string(int(event_time)),
         "created": clock.to_datetime_string(int(cdr["start"])),
-        "setuptime": int(moment) - int(cdr["start"]),
+        "setuptime": int(event_time) - int(cdr["start"]),
         "duration": -(-ms_duration // 1_000),  # round up to whole seconds, as OpenSIPS does
         "ms_duration": ms_duration,
     }
@@ -85,13 +85,15 @@ def _file_stat_signature(path: Path) -> tuple[int, int, int]:
 class CdrTableWriter:
     """Copies new lines of the CDR file to every SQL database."""
 
-    def __init__(self, child: ChildProcessContext, databases: list[Database]) -> None:
-        self._process_context = child
-        dialog = child.config.dialog
+    def __init__(self, process_context: ChildProcessContext, databases: list[Database]) -> None:
+        self._process_context = process_context
+        dialog = process_context.config.dialog
         self._cdr_file_path = dialog.cdr_file if dialog.cdr_tables else None
         self._next_copy_at_by_database = dict.fromkeys(databases, 0.0)
         self._cdr_file_reader_by_database = {
-            each: CdrFileReader(self._cdr_file_path) for each in databases if self._cdr_file_path
+            database: CdrFileReader(self._cdr_file_path)
+            for database in databases
+            if self._cdr_file_path
         }
         # the `_file_stat_signature` when each database last caught up
         self._last_copied_file_stat_by_database: dict[Database, tuple[int, int, int]] = {}
@@ -106,8 +108,8 @@ class CdrTableWriter:
         Return True if more CDRs may be waiting.
         """
         has_more = False
-        for database, at in self._next_copy_at_by_database.items():
-            if self._cdr_file_path is None or now < at or not database.is_available():
+        for database, next_copy_at in self._next_copy_at_by_database.items():
+            if self._cdr_file_path is None or now < next_copy_at or not database.is_available():
                 continue
             self._next_copy_at_by_database[database] = now + CDR_FILE_POLL_INTERVAL_S
             try:
@@ -153,29 +155,37 @@ class CdrTableWriter:
     ) -> bool:
         node = self._process_context.config.node.id
         schema.accounted.create(connection, checkfirst=True)
-        ours = _copy_progress_table_columns.id.in_((node, node + CALL_END_TIME_PROGRESS_ROW_OFFSET))
+        is_local_node = _copy_progress_table_columns.id.in_(
+            (node, node + CALL_END_TIME_PROGRESS_ROW_OFFSET)
+        )
         query = (
             select(_copy_progress_table_columns.first, _copy_progress_table_columns.position)
-            .where(ours)
+            .where(is_local_node)
             .order_by(_copy_progress_table_columns.id)
         )
-        notes = connection.execute(query).all()
-        first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions wrote only one row
-        noted = CdrFilePosition(notes[0].first, notes[0].position, first_ms) if notes else None
-        details, next_position = reader.read_after(noted)
+        progress_rows = connection.execute(query).all()
+        first_ms = (
+            progress_rows[1].position if len(progress_rows) > 1 else 0
+        )  # earlier versions wrote only one row
+        stored_position = (
+            CdrFilePosition(progress_rows[0].first, progress_rows[0].position, first_ms)
+            if progress_rows
+            else None
+        )
+        details, next_position = reader.read_after(stored_position)
         # foreign lines also advance the position
-        if next_position is None or next_position == noted:
+        if next_position is None or next_position == stored_position:
             return False
         for table, rows in self._rows_by_table(connection, details, ascii_only):
             # A bulk insert uses the columns of its first row, and calls differ in their variables.
             for _, group in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(group))
-        connection.execute(delete(schema.accounted).where(ours))
-        both = [
+        connection.execute(delete(schema.accounted).where(is_local_node))
+        new_progress = [
             (node, next_position.first_dialog_id, next_position.byte_offset),
             (node + CALL_END_TIME_PROGRESS_ROW_OFFSET, "", next_position.first_call_end_ms),
         ]
-        connection.execute(insert(schema.accounted).values(both))
+        connection.execute(insert(schema.accounted).values(new_progress))
         return True
 
     def _rows_by_table(

@@ -114,8 +114,8 @@ class MonitoredDatabase:
     def _run_probe(self) -> None:
         try:
             error = self.probe()
-        except Exception as unexpected:  # noqa: BLE001 - or there would be no further probe
-            error = repr(unexpected)
+        except Exception as exception:  # noqa: BLE001 - or there would be no further probe
+            error = repr(exception)
         if error:
             self.last_error = error
             self.breaker.record_failure(time.monotonic())

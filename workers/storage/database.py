@@ -111,8 +111,8 @@ class Database(MonitoredDatabase):
         self._session_limits_sql = ""  # the last SET statement on the current MySQL connection
         self._next_read_only_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
         if heartbeat is not None:
-            for moment in ("before_cursor_execute", "commit"):
-                event.listen(self.engine, moment, lambda *_: heartbeat())
+            for event_name in ("before_cursor_execute", "commit"):
+                event.listen(self.engine, event_name, lambda *_: heartbeat())
         self._connection: Connection | None = None
         self._connection_last_used_at = 0.0
         self._is_committing = False
@@ -135,7 +135,7 @@ class Database(MonitoredDatabase):
         """
         if not self.is_available():
             raise DatabaseUnavailable(self.last_error)
-        until = time.monotonic() + MAX_TRANSACTION_RETRY_TIME_S
+        deadline = time.monotonic() + MAX_TRANSACTION_RETRY_TIME_S
         self._transaction_has_writes = False
         for attempt in range(1, MAX_TRANSACTION_ATTEMPTS + 1):
             try:
@@ -157,7 +157,7 @@ class Database(MonitoredDatabase):
                 if (
                     fault is DatabaseErrorKind.UNAVAILABLE
                     or attempt == MAX_TRANSACTION_ATTEMPTS
-                    or time.monotonic() > until
+                    or time.monotonic() > deadline
                 ):
                     break
                 self._roll_back()
@@ -243,11 +243,11 @@ class Database(MonitoredDatabase):
 
     def set_query_limits(self, connection: Connection, seconds: float, rows: int) -> None:
         """Make the database limit the run time of queries and, on MySQL, the rows returned."""
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection
             driver.set_progress_handler(
-                lambda: time.monotonic() > until, SQLITE_VM_STEPS_PER_TIMEOUT_CHECK
+                lambda: time.monotonic() > deadline, SQLITE_VM_STEPS_PER_TIMEOUT_CHECK
             )
             return
         milliseconds = max(1, round(seconds * 1_000))
@@ -290,17 +290,17 @@ class Database(MonitoredDatabase):
 
     def _run_with_reconnect(self, operation: Callable[[Connection], ResultT]) -> ResultT:
         """Run `operation` and commit, reconnecting if the connection was closed while idle."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         is_open = self._connection is not None and not self._connection.invalidated
         if (
             self._connection is not None
             and is_open
-            and began < self._connection_last_used_at + MAX_CONNECTION_IDLE_S
+            and started_at < self._connection_last_used_at + MAX_CONNECTION_IDLE_S
         ):
             try:
                 return self._run_and_commit(self._connection, operation)
             except SQLAlchemyError as error:
-                is_silent = time.monotonic() >= began + CONNECT_TIMEOUT_S
+                is_silent = time.monotonic() >= started_at + CONNECT_TIMEOUT_S
                 if (
                     self._is_committing
                     or is_silent
@@ -360,8 +360,8 @@ def make_engine(
     url: URL, is_read_only: bool = False, timeout_s: int = STATEMENT_TIMEOUT_S
 ) -> Engine:
     """Create an unpooled SQLAlchemy engine whose calls all have a timeout."""
-    make = ENGINE_FACTORIES.get(url.get_backend_name(), _mysql_engine)
-    return make(url, is_read_only, timeout_s)
+    factory = ENGINE_FACTORIES.get(url.get_backend_name(), _mysql_engine)
+    return factory(url, is_read_only, timeout_s)
 
 
 def _sqlite_engine(url: URL, is_read_only: bool, _: int) -> Engine:
@@ -412,11 +412,15 @@ def _prepare_mysql_reader(connection: Any, _record: Any) -> None:
 
 def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
     """Set MySQL timeouts so that a disconnected node holds no locks and lock waits are short."""
-    ends = f"wait_timeout = {MAX_CONNECTION_IDLE_S:.0f}"  # MySQL has no idle transaction timeout
+    idle_limit_sql = (
+        f"wait_timeout = {MAX_CONNECTION_IDLE_S:.0f}"  # MySQL has no idle transaction timeout
+    )
     if "MariaDB" in connection.get_server_info():
-        ends = f"idle_transaction_timeout = {IDLE_TRANSACTION_TIMEOUT_S}"
+        idle_limit_sql = f"idle_transaction_timeout = {IDLE_TRANSACTION_TIMEOUT_S}"
     with connection.cursor() as cursor:
-        cursor.execute(f"SET SESSION {ends}, innodb_lock_wait_timeout = {LOCK_WAIT_TIMEOUT_S}")
+        cursor.execute(
+            f"SET SESSION {idle_limit_sql}, innodb_lock_wait_timeout = {LOCK_WAIT_TIMEOUT_S}"
+        )
 
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
@@ -460,8 +464,8 @@ def _begin_immediate(connection: Connection) -> None:
 
 def redact_url(url: URL) -> str:
     """Render a URL for logging, without passwords, including those in query parameters."""
-    hidden = [name for name in url.query if "passw" in name.lower()]
-    return url.difference_update_query(hidden).render_as_string(hide_password=True)
+    secret_options = [name for name in url.query if "passw" in name.lower()]
+    return url.difference_update_query(secret_options).render_as_string(hide_password=True)
 
 
 def count_statement(counters: Counters, started_at: float) -> None:
@@ -477,19 +481,19 @@ def install_statement_counters(counters: Counters, engines: Engine | type[Engine
     """Register event hooks that count all SQL statements and the slow ones."""
     started_at: dict[int, float] = {}  # by thread, which runs one statement at a time
 
-    def begins(*_: Any) -> None:
+    def on_start(*_: Any) -> None:
         counters.add(SQL_TOTAL_QUERIES)
         started_at[threading.get_ident()] = time.monotonic()
 
-    def ends(*_: Any) -> None:
+    def on_end(*_: Any) -> None:
         if time.monotonic() - started_at.pop(threading.get_ident(), inf) > SLOW_QUERY_S:
             counters.add(SQL_SLOW_QUERIES)
 
-    def fails(context: ExceptionContext) -> None:
+    def on_error(context: ExceptionContext) -> None:
         if context.connection is not None and not context.connection.invalidated:
-            ends()
+            on_end()
         started_at.pop(threading.get_ident(), None)
 
-    event.listen(engines, "before_cursor_execute", begins)
-    event.listen(engines, "after_cursor_execute", ends)
-    event.listen(engines, "handle_error", fails)
+    event.listen(engines, "before_cursor_execute", on_start)
+    event.listen(engines, "after_cursor_execute", on_end)
+    event.listen(engines, "handle_error", on_error)

@@ -69,8 +69,8 @@ class DatabaseClock:
 
 @lru_cache(maxsize=4_096)
 def _format_datetime(seconds: int) -> str:
-    moment = datetime(1970, 1, 1) + timedelta(seconds=seconds)
-    return moment.isoformat(" ")
+    timestamp = datetime(1970, 1, 1) + timedelta(seconds=seconds)
+    return timestamp.isoformat(" ")
 
 
 @lru_cache(maxsize=4_096)

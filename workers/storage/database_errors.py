@@ -150,12 +150,12 @@ def _classify_postgresql_error(error: Any) -> DatabaseErrorKind:
             if "OperationalError" in kinds
             else DatabaseErrorKind.STATEMENT
         )
-    found = (
-        fault
-        for begin, fault in _POSTGRESQL_ERROR_KIND_BY_SQLSTATE.items()
-        if state.startswith(begin)
+    matches = (
+        error_kind
+        for prefix, error_kind in _POSTGRESQL_ERROR_KIND_BY_SQLSTATE.items()
+        if state.startswith(prefix)
     )
-    return next(found, DatabaseErrorKind.UNKNOWN)
+    return next(matches, DatabaseErrorKind.UNKNOWN)
 
 
 def attach_sqlstate(context: ExceptionContext) -> None:
@@ -171,5 +171,5 @@ def database_error_text(error: SQLAlchemyError) -> str:
     if isinstance(error, NoSuchTableError):
         return f"table {error.args[0]} is missing"
     original = getattr(error, "orig", None)
-    words = str(original) if original is not None else type(error).__name__
-    return words.replace("\n", " ")[:300]
+    message = str(original) if original is not None else type(error).__name__
+    return message.replace("\n", " ")[:300]

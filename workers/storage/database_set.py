@@ -45,7 +45,7 @@ class DatabaseSet:
         self.loaded_tables: set[int] = set()
         self.databases: list[Database] = []  # SQL databases only
         self.mirrored_databases: list[MirroredDatabase] = []
-        shared: list[MirroredDatabase] = []
+        key_value_stores: list[MirroredDatabase] = []
         is_shared = any(map(backend_for_url, settings.urls))
         for url in settings.urls:
             if kind := store_class_for_url(url):
@@ -53,10 +53,10 @@ class DatabaseSet:
                 store.counters = process_context.tables.process_table.counters(
                     process_context.process_row
                 )
-                shared.append(
+                key_value_stores.append(
                     MirroredDatabase(store, [LocationKeyValueMirror(process_context, store)])
                 )
-                self.mirrored_databases.append(shared[-1])
+                self.mirrored_databases.append(key_value_stores[-1])
             else:
                 database = Database(
                     url, process_context.log, heartbeat=process_context.heartbeat_without_reload
@@ -67,10 +67,13 @@ class DatabaseSet:
                         database, _create_sql_mirrors(process_context, database, not is_shared)
                     )
                 )
-        others = [store for store in self.mirrored_databases if store not in shared]
+        sql_stores = [store for store in self.mirrored_databases if store not in key_value_stores]
         self.database_groups = [
             kind(stores, settings.policy, process_context.log, self.loaded_tables)
-            for kind, stores in ((KeyValueServerGroup, shared), (DatabaseFailoverGroup, others))
+            for kind, stores in (
+                (KeyValueServerGroup, key_value_stores),
+                (DatabaseFailoverGroup, sql_stores),
+            )
             if stores
         ]
         self.all_changes_queued_up_to_time = 0  # Unix time up to which all changes have been queued
@@ -108,14 +111,14 @@ class DatabaseSet:
     def _run_with_failover(
         self, operation: Callable[[Database], ResultT], allow_round_robin: bool = True
     ) -> ResultT:
-        order = self.databases
+        databases = self.databases
         if self.failover_policy == "round-robin" and allow_round_robin:
-            self._round_robin_index = (self._round_robin_index + 1) % len(order)
-            order = order[self._round_robin_index :] + order[: self._round_robin_index]
+            self._round_robin_index = (self._round_robin_index + 1) % len(databases)
+            databases = databases[self._round_robin_index :] + databases[: self._round_robin_index]
         else:  # a standby may lag behind its primary
-            order = sorted(order, key=lambda database: database.is_read_only)
+            databases = sorted(databases, key=lambda database: database.is_read_only)
         reason = DatabaseUnavailable("no database is available")
-        for database in order:
+        for database in databases:
             try:
                 return operation(database)
             except DatabaseUnavailable as error:
@@ -255,17 +258,19 @@ class DatabaseSet:
         Each write is identified by a hash of its AoR and version.
         """
         phones = [
-            item
+            mirror
             for store in self.active_databases
-            for item in store.mirrors
-            if item.table_id == LOCATION
+            for mirror in store.mirrors
+            if mirror.table_id == LOCATION
         ]
-        refused = (
-            set.intersection(*(item.rejected_write_hashes for item in phones)) if phones else set()
+        rejected = (
+            set.intersection(*(mirror.rejected_write_hashes for mirror in phones))
+            if phones
+            else set()
         )
-        for item in phones:
-            item.rejected_write_hashes = set()
-        return refused
+        for mirror in phones:
+            mirror.rejected_write_hashes = set()
+        return rejected
 
     def tombstone_purge_version_by_table(self, now: int) -> dict[str, int]:
         """Return, for each in-memory table, the record version below which tombstones can be
@@ -278,20 +283,22 @@ class DatabaseSet:
         the removed contact. For dialogs, one database is enough. No tombstone is kept longer than
         the maximum registration time or the default dialog timeout.
         """
-        settings, found = self.process_context.config, {}
-        for table_id, all_of, longest in (
+        settings, versions = self.process_context.config, {}
+        for table_id, combine, max_lifetime_s in (
             (LOCATION, min, settings.max_registration_seconds),
             (DIALOGS, max, settings.dialog.default_timeout),
         ):
-            whole = [
+            fully_written_times = [
                 mirrored_table.last_fully_written_at
                 for mirrored_table in self.mirrored_tables
                 if mirrored_table.table_id == table_id
             ]
-            if whole:
-                written_until = all_of(whole) - UNCOMMITTED_CHANGE_MARGIN_S
-                found[str(table_id)] = record_version_for_time(max(written_until, now - longest, 0))
-        return found
+            if fully_written_times:
+                written_until = combine(fully_written_times) - UNCOMMITTED_CHANGE_MARGIN_S
+                versions[str(table_id)] = record_version_for_time(
+                    max(written_until, now - max_lifetime_s, 0)
+                )
+        return versions
 
     @property
     def is_in_sync(self) -> bool:
@@ -338,16 +345,20 @@ class DatabaseSet:
 
 
 def _create_sql_mirrors(
-    child: ChildProcessContext, database: Database, stores_location: bool
+    process_context: ChildProcessContext, database: Database, stores_location: bool
 ) -> list[MirroredTable[Any]]:
     """Create the objects that copy registrations and dialogs from memory to one SQL database.
 
     There is one for each table that the configuration stores in that database.
     """
     mirrors: list[MirroredTable[Any]] = []
-    if child.config.storage.mode in MIRRORED_TO_DB_MODES and stores_location:
-        mirrors.append(LocationSqlMirror(child, database))
-    dialogs, profiles = child.tables.dialogs, child.tables.profiles
-    if child.config.dialog.is_stored_in_database and dialogs is not None and profiles is not None:
-        mirrors.append(DialogSqlMirror(child, database, dialogs, profiles))
+    if process_context.config.storage.mode in MIRRORED_TO_DB_MODES and stores_location:
+        mirrors.append(LocationSqlMirror(process_context, database))
+    dialogs, profiles = process_context.tables.dialogs, process_context.tables.profiles
+    if (
+        process_context.config.dialog.is_stored_in_database
+        and dialogs is not None
+        and profiles is not None
+    ):
+        mirrors.append(DialogSqlMirror(process_context, database, dialogs, profiles))
     return mirrors

@@ -58,25 +58,25 @@ class DialogSqlMirror(SqlMirror):
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         database: Database,
         dialogs: DialogTable,
         profiles: ProfileTable,
     ) -> None:
-        super().__init__(child, database, DIALOGS, dialogs)
-        settings = child.config.dialog
+        super().__init__(process_context, database, DIALOGS, dialogs)
+        settings = process_context.config.dialog
         self.dialogs = dialogs
         self.profile_table = profiles
         self.declared_profiles = DialogProfiles(
             profiles, settings.profiles, settings.profiles_no_value
         )
-        self.node_id = child.config.node.id
-        self.replicates_dialogs = child.config.is_content_replicated("dialogs")
+        self.node_id = process_context.config.node.id
+        self.replicates_dialogs = process_context.config.is_content_replicated("dialogs")
         self.clock = HybridClock()
         # rewrite all active dialogs and delete all other rows
         self.needs_full_table_rewrite = False
         self.startup_version = record_version_for_time(
-            int(child.tables.process_table.read_row(0).started_at)
+            int(process_context.tables.process_table.read_row(0).started_at)
         )
 
     def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
@@ -102,10 +102,12 @@ class DialogSqlMirror(SqlMirror):
             self.report_bad_record("row refused", key, error)
             return None
         identity = row["dlg_id"]
-        gone = {
-            item: known for item, known in versions.items() if item != identity or known > version
+        deleted = {
+            row_id: row_version
+            for row_id, row_version in versions.items()
+            if row_id != identity or row_version > version
         }
-        return RowChanges([row], gone, [], make_known_rows([(identity, version)]))
+        return RowChanges([row], deleted, [], make_known_rows([(identity, version)]))
 
     def _drop_ended_dialog(self, key: bytes, version: int) -> None:
         """Drop a dialog from memory because its row was deleted while this node was stopped.
@@ -150,11 +152,11 @@ class DialogSqlMirror(SqlMirror):
         that they are deleted.
         """
         changed = super().reconcile_with_database()
-        for key, known in (
+        for key, known_rows in (
             list(self.db_state_by_key.items()) if self.needs_full_table_rewrite else ()
         ):
             if self._is_dialog_in_stored_state(self.table.read_with_commit_stamp(key)[0]):
-                self.db_state_by_key[key] = known._replace(
+                self.db_state_by_key[key] = known_rows._replace(
                     static_fields_digest=DIGEST_AFTER_UNCERTAIN_COMMIT
                 )
         self.needs_full_table_rewrite = False
@@ -186,12 +188,12 @@ class DialogSqlMirror(SqlMirror):
         rows = self.db_state_by_key.get(record.key, NO_KNOWN_ROWS).versions_by_row_id | dict(
             _row_id_and_version(row)
         )
-        rest = (
+        digest = (
             0 if record.db_id in rows else DIGEST_AFTER_UNCERTAIN_COMMIT
         )  # version 0.1.0 used its own row ids
-        known = make_known_rows(rows.items(), rest)
-        if known != self.db_state_by_key.get(record.key):
-            self.db_state_by_key[record.key] = known
+        known_rows = make_known_rows(rows.items(), digest)
+        if known_rows != self.db_state_by_key.get(record.key):
+            self.db_state_by_key[record.key] = known_rows
             self.keys_to_write[record.key] = None  # the in-memory record may be newer
 
     def _load_dialog(self, record: DialogRecord, row: LocationRow) -> bool:
@@ -200,10 +202,10 @@ class DialogSqlMirror(SqlMirror):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         while record.state in STATES_STORED_IN_DATABASE:
             payload, commit_stamp = self.table.read_with_commit_stamp(record.key)
-            floor = 0
+            version_floor = 0
             if payload is not None and is_record_well_formed(payload):
-                floor = stored_version(payload)
-                if floor >= (
+                version_floor = stored_version(payload)
+                if version_floor >= (
                     record.version
                     or max(read_version_before_foreign_edit(row) + 1, self.startup_version)
                 ):
@@ -213,7 +215,7 @@ class DialogSqlMirror(SqlMirror):
             elif payload is None and self._has_ended(record):
                 return False
             if not record.version:
-                self._take_ownership(record, now, floor)
+                self._take_ownership(record, now, version_floor)
             confirm_without_ack(record)  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_check_time(
                 record, now, dialog_intervals(self.process_context.config.dialog)

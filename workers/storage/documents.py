@@ -88,8 +88,8 @@ def encode_location_document(
         for binding in bindings
         if not binding.flags & TOMBSTONE_FLAG
     }
-    rest = orjson.dumps({"contacts": contacts, "record": b64encode(record).decode()})
-    text = b'%s%s",%s' % (DOCUMENT_JSON_PREFIX, version, rest[1:])
+    body = orjson.dumps({"contacts": contacts, "record": b64encode(record).decode()})
+    text = b'%s%s",%s' % (DOCUMENT_JSON_PREFIX, version, body[1:])
     return LocationDocument(version, text, _document_expiry(bindings, max_registration_s))
 
 
@@ -109,17 +109,17 @@ def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> in
     tombstone is kept for `max_registration_s` after the removal, because the removed contact cannot
     be valid for longer.
     """
-    latest = 0
+    expires_at = 0
     for binding in bindings:
         if binding.flags & TOMBSTONE_FLAG:
-            latest = max(
-                latest, binding.version // VERSION_CLOCK_TICKS_PER_SECOND + max_registration_s
+            expires_at = max(
+                expires_at, binding.version // VERSION_CLOCK_TICKS_PER_SECOND + max_registration_s
             )
         elif binding.expires == 0:
             return 0
         else:
-            latest = max(latest, binding.expires)
-    return latest + DOCUMENT_TTL_MARGIN_S
+            expires_at = max(expires_at, binding.expires)
+    return expires_at + DOCUMENT_TTL_MARGIN_S
 
 
 @lru_cache(maxsize=4_096)

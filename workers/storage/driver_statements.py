@@ -33,12 +33,12 @@ def query_sqlite(
 ) -> ResultSets:
     """Run an SQL query on SQLite once for each set of parameter values, and yield each result."""
     driver: Any = connection.connection.dbapi_connection
-    positional, names = _sqlite_template(statement)
+    template, names = _sqlite_template(statement)
     with closing(driver.cursor()) as cursor:
         for values in parameters:
             started_at = time.monotonic()
             try:
-                cursor.execute(positional, [values[name] for name in names])
+                cursor.execute(template, [values[name] for name in names])
             finally:
                 count_statement(started_at)
             yield [column[0] for column in cursor.description], cursor

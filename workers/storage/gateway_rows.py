@@ -100,12 +100,12 @@ class GatewayRowParser:
         self, table: str, rows: Iterable[Row]
     ) -> dict[GroupId, list[GatewayEntry]]:
         """Parse a gateway table and return its gateways by set id."""
-        read = self._parse_uacreg_row if table == "uacreg" else ROW_PARSER_BY_TABLE[table]
-        found: defaultdict[GroupId, list[GatewayEntry]] = defaultdict(list)
+        parse_row = self._parse_uacreg_row if table == "uacreg" else ROW_PARSER_BY_TABLE[table]
+        gateways_by_set: defaultdict[GroupId, list[GatewayEntry]] = defaultdict(list)
         names: set[str] = set()
 
-        def take(row: Row) -> None:
-            number, entry = read(row)
+        def add_row(row: Row) -> None:
+            set_id, entry = parse_row(row)
             if entry.name in names:
                 raise ValueError(f"duplicate gateway {entry.name}")
             entry = entry._replace(socket=self._resolve_socket(table, row, entry.socket))
@@ -113,10 +113,10 @@ class GatewayRowParser:
                 raise ValueError(f"the limit of {MAX_GATEWAYS:,} gateways and carriers is reached")
             self._gateway_names.add(entry.name)
             names.add(entry.name)
-            found[number].append(entry)
+            gateways_by_set[set_id].append(entry)
 
-        self._parse_each_row(table, rows, take)
-        return dict(found)
+        self._parse_each_row(table, rows, add_row)
+        return dict(gateways_by_set)
 
     def _parse_uacreg_row(self, row: Row) -> tuple[GroupId, GatewayEntry]:
         """Parse a row of Kamailio's `uacreg` into a gateway with which this server registers."""
@@ -124,34 +124,36 @@ class GatewayRowParser:
 
     def parse_carriers(self, rows: Iterable[Row], gateways: set[str]) -> dict[str, Carrier]:
         """Parse the `dr_carriers` rows into carriers by name."""
-        found: dict[str, Carrier] = {}
+        carriers: dict[str, Carrier] = {}
 
-        def take(row: Row) -> None:
-            listed = self._filter_known_gateways(
+        def add_row(row: Row) -> None:
+            members = self._filter_known_gateways(
                 "dr_carriers", row, _parse_gwlist(row["gwlist"], gateways)
             )
             flags, state = _int_column(row, "flags"), _int_column(row, "state")
-            found[_validate_gateway_name(f"#{read_text_column(row, 'carrierid')}")[1:]] = Carrier(
-                state != OPENSIPS_GATEWAY_STATE_INACTIVE and not flags & 2,
-                bool(flags & 1),
-                _parse_sort_alg(row),
-                listed,
-                read_text_column(row, "attrs"),
+            carriers[_validate_gateway_name(f"#{read_text_column(row, 'carrierid')}")[1:]] = (
+                Carrier(
+                    state != OPENSIPS_GATEWAY_STATE_INACTIVE and not flags & 2,
+                    bool(flags & 1),
+                    _parse_sort_alg(row),
+                    members,
+                    read_text_column(row, "attrs"),
+                )
             )
 
-        self._parse_each_row("dr_carriers", rows, take)
-        return found
+        self._parse_each_row("dr_carriers", rows, add_row)
+        return carriers
 
     def parse_rules(
         self, rows: Iterable[Row], gateways: set[str], carriers: Iterable[str]
     ) -> dict[tuple[GroupId, bytes], bytes]:
         """Parse the `dr_rules` rows into JSON rule lists, keyed by group and prefix."""
-        found: dict[tuple[GroupId, bytes], bytes] = {}
+        encoded_rules: dict[tuple[GroupId, bytes], bytes] = {}
         rules_by_prefix: defaultdict[tuple[GroupId, bytes], list[bytes]] = defaultdict(list)
-        known = gateways | {f"#{name}" for name in carriers}
-        listed = functools.cache(lambda text: _parse_gwlist(text, known))
+        known_names = gateways | {f"#{name}" for name in carriers}
+        parse_gwlist = functools.cache(lambda text: _parse_gwlist(text, known_names))
 
-        def take(row: Row) -> None:
+        def add_row(row: Row) -> None:
             prefix = parse_prefix_column(row, "prefix").encode()
             if len(prefix) > MAX_PREFIX_DIGITS:
                 raise ValueError(f"a prefix has at most {MAX_PREFIX_DIGITS} digits")
@@ -160,55 +162,55 @@ class GatewayRowParser:
                 _int_column(row, "priority"),
                 self._timerec_index(read_text_column(row, "timerec")),
                 _parse_sort_alg(row),
-                self._filter_known_gateways("dr_rules", row, listed(row["gwlist"])),
+                self._filter_known_gateways("dr_rules", row, parse_gwlist(row["gwlist"])),
                 read_text_column(row, "attrs"),
             )
             text = orjson.dumps(tuple(rule))
             for group in _parse_group_ids(row):
-                if (group, prefix) in found:
+                if (group, prefix) in encoded_rules:
                     rules_by_prefix[group, prefix].append(text)
                 else:
-                    found[group, prefix] = b"[%b]" % text
+                    encoded_rules[group, prefix] = b"[%b]" % text
 
-        self._parse_each_row("dr_rules", rows, take)
+        self._parse_each_row("dr_rules", rows, add_row)
         for key, texts in rules_by_prefix.items():
-            rules = [*orjson.loads(found[key]), *map(orjson.loads, texts)]
+            rules = [*orjson.loads(encoded_rules[key]), *map(orjson.loads, texts)]
             rules.sort(key=lambda rule: (-rule[1], rule[0]))  # by descending priority, then by id
-            found[key] = orjson.dumps(rules)
-        return found
+            encoded_rules[key] = orjson.dumps(rules)
+        return encoded_rules
 
     def parse_user_groups(self, rows: Iterable[Row]) -> dict[str, GroupId]:
         """Parse the `dr_groups` rows into the routing group of each caller."""
-        found: dict[str, GroupId] = {}
+        group_by_user: dict[str, GroupId] = {}
 
-        def take(row: Row) -> None:
+        def add_row(row: Row) -> None:
             name, domain = (
                 read_text_column(row, "username"),
                 normalize_domain(read_text_column(row, "domain").encode()),
             )
             (group,) = _parse_group_ids(row)
-            found[f"{name}@{domain.decode()}" if domain else name] = group
+            group_by_user[f"{name}@{domain.decode()}" if domain else name] = group
 
-        self._parse_each_row("dr_groups", rows, take)
-        return found
+        self._parse_each_row("dr_groups", rows, add_row)
+        return group_by_user
 
     def parse_media_relays(self, rows: Iterable[Row]) -> list[str]:
         """Parse the `rtpengine` rows into `[media]` relay entries. A row may list several."""
-        found: list[str] = []
+        all_relays: list[str] = []
 
-        def take(row: Row) -> None:
-            number = _non_negative_column(row, "set_id")
+        def add_row(row: Row) -> None:
+            set_id = _non_negative_column(row, "set_id")
             relays = [
-                _parse_relay_socket(part, number) for part in str(row["socket"] or "").split()
+                _parse_relay_socket(part, set_id) for part in str(row["socket"] or "").split()
             ]
             if not relays:
                 raise ValueError("socket lists no media relay")
-            if len(found) + len(relays) > MAX_MEDIA_RELAYS:
+            if len(all_relays) + len(relays) > MAX_MEDIA_RELAYS:
                 raise ValueError(f"the limit of {MAX_MEDIA_RELAYS} media relays is reached")
-            found.extend(relays)
+            all_relays.extend(relays)
 
-        self._parse_each_row("rtpengine", rows, take)
-        return found
+        self._parse_each_row("rtpengine", rows, add_row)
+        return all_relays
 
     def _timerec_index(self, text: str) -> int:
         if not text:
@@ -383,15 +385,15 @@ def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedDestination
 
     Return the known names with their weights, and the unknown names.
     """
-    found: WeightedDestinationNames = []
+    destinations: WeightedDestinationNames = []
     missing = []
     for part in _split_list(text):
         name, _, weight = map(str.strip, part.partition("="))
         if name in known_names:
-            found.append((name, _parse_integer(weight, 1, "weight")))
+            destinations.append((name, _parse_integer(weight, 1, "weight")))
         else:
             missing.append(name)
-    return found, missing
+    return destinations, missing
 
 
 def _parse_group_ids(row: Row) -> list[GroupId]:
@@ -514,10 +516,10 @@ def resolve_socket_to_listener(text: str, listeners: ListenEndpointsByTransport 
         endpoint = parse_endpoint(hostport)
     except ValueError as error:
         raise ValueError(f"socket {text!r} {error}") from None
-    known = listeners[transport]
-    if endpoint not in known and not hostport.endswith(f":{endpoint.port}"):
-        known = [item for item in known if item.host == endpoint.host]
-        endpoint = known[0] if len(known) == 1 else endpoint
-    if endpoint not in known:
+    endpoints = listeners[transport]
+    if endpoint not in endpoints and not hostport.endswith(f":{endpoint.port}"):
+        endpoints = [item for item in endpoints if item.host == endpoint.host]
+        endpoint = endpoints[0] if len(endpoints) == 1 else endpoint
+    if endpoint not in endpoints:
         raise UnknownSocketError(f"socket {text!r} is not in [listen] {transport}")
     return str(endpoint) if transport == "udp" else f"{endpoint};transport={transport}"

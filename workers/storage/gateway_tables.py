@@ -78,11 +78,11 @@ class GatewayTableLoader:
     management command, and retries while the database is down.
     """
 
-    def __init__(self, child: ChildProcessContext, databases: Sequence[Database]) -> None:
-        self._process_context = child
+    def __init__(self, process_context: ChildProcessContext, databases: Sequence[Database]) -> None:
+        self._process_context = process_context
         # owned by the main loop; used only to check whether they are allowed
         self._databases = databases
-        self._gateway_state_table = child.tables.gateways
+        self._gateway_state_table = process_context.tables.gateways
         self._gateway_set_settings: Mapping[str, GatewaySetSettings] | None = None
         self._gateway_sets_in_new_config: Mapping[str, GatewaySetSettings] | None = None
         # includes the tables that a pending reload adds
@@ -105,8 +105,10 @@ class GatewayTableLoader:
         file in the runtime directory is used.
         """
         directory: Path = self._process_context.config.node.runtime_dir
-        found = sorted(filter(None, map(_snapshot_generation, directory.glob("gateways-*.book"))))
-        for generation in reversed(found):
+        generations = sorted(
+            filter(None, map(_snapshot_generation, directory.glob("gateways-*.book")))
+        )
+        for generation in reversed(generations):
             with suppress(ShmError):  # incomplete after a crash or power failure
                 self._open_route_snapshots.append(
                     RouteTable(
@@ -126,20 +128,20 @@ class GatewayTableLoader:
         A load is needed after a configuration change, a management command or a failed attempt.
         Only one load runs at a time.
         """
-        described = configured_gateway_tables(self._process_context.config)
-        if described.gateway_sets is not self._gateway_set_settings:
-            self._gateway_set_settings = described.gateway_sets
-            self._is_load_requested |= described.has_tables
+        configured_tables = configured_gateway_tables(self._process_context.config)
+        if configured_tables.gateway_sets is not self._gateway_set_settings:
+            self._gateway_set_settings = configured_tables.gateway_sets
+            self._is_load_requested |= configured_tables.has_tables
         if not self._is_load_requested or now < self._retry_at:
             return
         if self._thread is None or not self._thread.is_alive():
             self._is_load_requested = False
             self._gateway_state_table.set_loading_from_db(True)
-            args = (self._tables_for_new_config or described,)
+            args = (self._tables_for_new_config or configured_tables,)
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
             self._thread.start()
 
-    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback | None:
+    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
         """Load the gateway tables that a new configuration adds, before the reload takes effect.
 
         Calls may need these tables as soon as the reload is committed. Return None while they are
@@ -147,34 +149,39 @@ class GatewayTableLoader:
         they are loaded, or once `CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S` has passed.
         """
         now = time.monotonic()
-        held, offered = (
+        current, proposed = (
             configured_gateway_tables(self._process_context.config),
-            configured_gateway_tables(child.config),
+            configured_gateway_tables(process_context.config),
         )
-        if offered.gateway_sets is not self._gateway_sets_in_new_config:
+        if proposed.gateway_sets is not self._gateway_sets_in_new_config:
             self._gateway_sets_in_new_config, self._config_reload_deadline = (
-                offered.gateway_sets,
+                proposed.gateway_sets,
                 now + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S,
             )
             added = {
-                title: item
-                for title, item in offered.gateway_sets.items()
-                if _gateway_set_uses_new_table(item, held.gateway_sets.get(title))
+                set_name: gateway_set
+                for set_name, gateway_set in proposed.gateway_sets.items()
+                if _gateway_set_uses_new_table(gateway_set, current.gateway_sets.get(set_name))
             }
-            has_more = bool(added) or offered.uses_relay_table > held.uses_relay_table
-            both = ConfiguredGatewayTables(
-                {**held.gateway_sets, **added}, held.uses_relay_table or offered.uses_relay_table
+            has_more = bool(added) or proposed.uses_relay_table > current.uses_relay_table
+            combined = ConfiguredGatewayTables(
+                {**current.gateway_sets, **added},
+                current.uses_relay_table or proposed.uses_relay_table,
             )
-            self._tables_for_new_config = both if has_more else None
+            self._tables_for_new_config = combined if has_more else None
             self._is_load_requested |= has_more
-        coming = self._tables_for_new_config
-        if coming and self._last_loaded_tables is not coming and now < self._config_reload_deadline:
+        pending_tables = self._tables_for_new_config
+        if (
+            pending_tables
+            and self._last_loaded_tables is not pending_tables
+            and now < self._config_reload_deadline
+        ):
             return None
         self._tables_for_new_config = None
 
         def commit() -> None:
-            if coming == offered:
-                self._gateway_set_settings = offered.gateway_sets
+            if pending_tables == proposed:
+                self._gateway_set_settings = proposed.gateway_sets
 
         return commit
 
@@ -190,10 +197,10 @@ class GatewayTableLoader:
             self._gateway_state_table.set_loading_from_db(False)
 
     def _load(self, configured_tables: ConfiguredGatewayTables) -> None:
-        for shared in self._databases:
-            if not shared.breaker.is_enabled:
+        for main_loop_database in self._databases:
+            if not main_loop_database.breaker.is_enabled:
                 continue
-            url = shared.url.render_as_string(hide_password=False)
+            url = main_loop_database.url.render_as_string(hide_password=False)
             database = Database(url, self._process_context.log, is_read_only=True)
             try:
                 self._publish(
@@ -241,9 +248,11 @@ class GatewayTableLoader:
         generation = self._gateway_state_table.snapshot_generation + 1
         path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
-        shown = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
+        encoded_metadata = orjson.dumps(
+            metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS
+        )
         self._open_route_snapshots.append(
-            RouteTable.create_table_file(str(path), rules, len(metadata["times"]), shown)
+            RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
         )
         self._gateway_state_table.publish_snapshot_generation(generation)
         del self._open_route_snapshots[:-MAX_SNAPSHOT_FILES]
@@ -272,8 +281,8 @@ def _to_snapshot_tuple(gateway_or_carrier: GatewayEntry | Carrier) -> tuple[Any,
 
 def _snapshot_generation(snapshot_path: Path) -> int:
     """Return the version number in the name of a gateway snapshot file, or 0 for any other file."""
-    number = snapshot_path.stem.partition("-")[2]
-    return int(number) if number.isdigit() else 0
+    digits = snapshot_path.stem.partition("-")[2]
+    return int(digits) if digits.isdigit() else 0
 
 
 class LoadedGatewayTables(NamedTuple):
@@ -346,13 +355,13 @@ def _read_gateway_tables(
     """Read and parse all configured gateway tables, streaming the rules in batches."""
     sets, listeners = configured_tables.gateway_sets, config.listen.by_transport
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
-    own = [name for item in sets.values() for name in item.members]
-    is_routed = any(item.table == DR_GATEWAYS_TABLE for item in sets.values())
+    configured_names = [name for entries in sets.values() for name in entries.members]
+    is_routed = any(entries.table == DR_GATEWAYS_TABLE for entries in sets.values())
     source = _GatewayTableReader(connection)
     carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
         listeners,
-        [*own, *(f"#{read_text_column(row, 'carrierid')}" for row in carriers)],
+        [*configured_names, *(f"#{read_text_column(row, 'carrierid')}" for row in carriers)],
         contact_address,
     )
     groups: dict[str, dict[int, Any]] = {}
@@ -360,23 +369,28 @@ def _read_gateway_tables(
     rules: dict[tuple[int, bytes], bytes] = {}
     if configured_tables.uses_relay_table:
         metadata[RTPENGINE_ROWS_SNAPSHOT_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
-    for title, group in sets.items():
+    for set_name, group in sets.items():
         if not group.table:
             continue
         table = source.actual_table_name(group.table)
-        groups[title] = reader.parse_gateway_sets(table, source.rows(table))
+        groups[set_name] = reader.parse_gateway_sets(table, source.rows(table))
         if group.table == DR_GATEWAYS_TABLE:
-            names = {entry.name for item in groups[title].values() for entry in item}
+            names = {entry.name for entries in groups[set_name].values() for entry in entries}
             metadata["carriers"] = reader.parse_carriers(carriers, names)
             metadata["users"] = reader.parse_user_groups(source.rows("dr_groups"))
             rules = reader.parse_rules(source.rows("dr_rules"), names, metadata["carriers"])
             reader.errors += source.lcr_tables.errors if source.lcr_tables else ()
-    read = [entry for found in groups.values() for item in found.values() for entry in item]
+    loaded_entries = [
+        entry
+        for sets_by_id in groups.values()
+        for entries in sets_by_id.values()
+        for entry in entries
+    ]
     metadata["later"] = {
-        entry.name: entry.extension_fields for entry in read if entry.extension_fields
+        entry.name: entry.extension_fields for entry in loaded_entries if entry.extension_fields
     }
     metadata |= {"times": reader.time_recurrences, "read_at": int(time.time())}
-    return LoadedGatewayTables(reader, len(read), rules, metadata)
+    return LoadedGatewayTables(reader, len(loaded_entries), rules, metadata)
 
 
 def describe_invalid_rows(url: str, config: Config) -> list[str]:
@@ -385,24 +399,24 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
     Settings that would write to a table of Kamailio are reported too.
     """
 
-    def look(connection: Connection) -> list[str]:
+    def inspect_tables(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
-        left_out: list[InvalidRowReport] = []
-        losses = []
+        skipped_rows: list[InvalidRowReport] = []
+        row_warnings = []
         if "address" in kamailio.existing_tables:
-            left_out += _address_row_errors(_iter_table_rows(connection, "address"))
+            skipped_rows += _address_row_errors(_iter_table_rows(connection, "address"))
         if "dialplan" in kamailio.existing_tables:
-            left_out += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
-        described = configured_gateway_tables(config)
-        if described.has_tables:
-            reader = _read_gateway_tables(connection, described, config).parser
-            left_out += reader.errors
-            losses = reader.warnings
-        messages = [f"{table} {row} is ignored: {reason}" for table, row, reason in left_out]
+            skipped_rows += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
+        configured_tables = configured_gateway_tables(config)
+        if configured_tables.has_tables:
+            reader = _read_gateway_tables(connection, configured_tables, config).parser
+            skipped_rows += reader.errors
+            row_warnings = reader.warnings
+        messages = [f"{table} {row} is ignored: {reason}" for table, row, reason in skipped_rows]
         messages += kamailio.conflicting_settings(config)
-        return messages + [f"{table} {row}: {reason}" for table, row, reason in losses]
+        return messages + [f"{table} {row}: {reason}" for table, row, reason in row_warnings]
 
-    return run_in_db_transaction(url, look)
+    return run_in_db_transaction(url, inspect_tables)
 
 
 def _address_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
@@ -427,9 +441,9 @@ def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[InvalidRowReport]:
 
 def _iter_table_rows(connection: Connection, table: str) -> Iterator[Row]:
     """Yield all rows of a table as dicts, whichever columns the table has."""
-    found = connection.execute(
+    result = connection.execute(
         text(f"SELECT * FROM {table}"), execution_options={"yield_per": FETCH_BATCH_ROWS}
     )
-    columns = tuple(found.keys())
-    for row in found:
+    columns = tuple(result.keys())
+    for row in result:
         yield dict(zip(columns, row, strict=True))

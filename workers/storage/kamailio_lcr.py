@@ -58,15 +58,22 @@ class LcrTables:
                 self.errors.append(InvalidRowReport("lcr_rule", rule["id"], reason))
             elif rule["enabled"]:
                 by_prefix[rule["lcr_id"], read_text_column(rule, "prefix")].append(rule)
-        own_lists = {key: self._gateway_list(found) for key, found in by_prefix.items()}
-        for (group, prefix), found in by_prefix.items():
-            listed: list[str] = []
+        own_lists = {
+            key: self._gateway_list(prefix_rules) for key, prefix_rules in by_prefix.items()
+        }
+        for (group, prefix), prefix_rules in by_prefix.items():
+            destinations: list[str] = []
             for length in range(len(prefix), -1, -1):
-                listed += own_lists.get((group, prefix[:length]), ())
+                destinations += own_lists.get((group, prefix[:length]), ())
                 if any(item["stopper"] for item in by_prefix.get((group, prefix[:length]), ())):
                     break
-            gwlist = ",".join(listed)
-            yield {"ruleid": found[0]["id"], "groupid": group, "prefix": prefix, "gwlist": gwlist}
+            gwlist = ",".join(destinations)
+            yield {
+                "ruleid": prefix_rules[0]["id"],
+                "groupid": group,
+                "prefix": prefix,
+                "gwlist": gwlist,
+            }
 
     def _gateway_list(self, rules: list[Row]) -> list[str]:
         """Return the gateways and carriers of the rules for one prefix, in failover order."""
@@ -74,11 +81,13 @@ class LcrTables:
         targets.sort(key=lambda item: item["priority"])
         names = []
         for _, group in groupby(targets, key=lambda item: item["priority"]):
-            equal = list(group)
-            if len(equal) == 1:
-                names.append(_gateway_name(equal[0]["gw_id"]))
+            same_priority = list(group)
+            if len(same_priority) == 1:
+                names.append(_gateway_name(same_priority[0]["gw_id"]))
                 continue
-            members = ",".join(f"{_gateway_name(item['gw_id'])}={item['weight']}" for item in equal)
+            members = ",".join(
+                f"{_gateway_name(item['gw_id'])}={item['weight']}" for item in same_priority
+            )
             names.append("#" + self._carriers.setdefault(members, f"lcr{len(self._carriers) + 1}"))
         return names
 

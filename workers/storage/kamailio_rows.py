@@ -146,7 +146,7 @@ def _to_unix_time(value: Any) -> int:
     try:
         if isinstance(value, int | float):
             return max(round((value - UNIX_EPOCH_JULIAN_DAY) * 86_400), 1)
-        moment = value if isinstance(value, datetime) else datetime.fromisoformat(value)
-        return max(int(moment.timestamp()), 1)
+        timestamp = value if isinstance(value, datetime) else datetime.fromisoformat(value)
+        return max(int(timestamp.timestamp()), 1)
     except (ValueError, TypeError, OverflowError, OSError):
         return 1

@@ -132,11 +132,11 @@ class KamailioTables:
         table versions, and drop added columns only if they make Kamailio's inserts fail. `versions`
         maps each table name to its current number in the `version` table.
         """
-        for table, number in schema.TABLE_VERSIONS.items():
+        for table, version in schema.TABLE_VERSIONS.items():
             name = table.name
             if name not in self.names:
                 continue
-            if versions.get(name) == number != KAMAILIO_TABLE_VERSIONS[name]:
+            if versions.get(name) == version != KAMAILIO_TABLE_VERSIONS[name]:
                 yield (
                     f"UPDATE version SET table_version = {KAMAILIO_TABLE_VERSIONS[name]} "
                     f"WHERE table_name = '{name}';"

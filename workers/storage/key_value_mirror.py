@@ -50,10 +50,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     poll_interval_s = 0.1
     table_name = "location"
 
-    def __init__(self, child: ChildProcessContext, store: KeyValueLocationStore) -> None:
-        super().__init__(child, store, LOCATION, child.tables.location)
+    def __init__(self, process_context: ChildProcessContext, store: KeyValueLocationStore) -> None:
+        super().__init__(process_context, store, LOCATION, process_context.tables.location)
         self.store = store
-        self.node_id = child.config.node.id
+        self.node_id = process_context.config.node.id
         self.store_generation_at_last_scan = 0  # the store's generation at the last full scan
         self.change_feed_position = ""  # position in the store's change feed
         self.rows_not_fitting_in_memory = 0
@@ -90,27 +90,27 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         If another node has changed a document first, it is merged with the local record and the
         write is retried.
         """
-        is_wanted = False  # whether the store is known to lack something of each record
+        is_write_needed = False  # whether the store is known to lack something of each record
         # other nodes' records that do not fit into the local table
         unmerged_records: dict[bytes, bytes] = {}
         try:
             for _ in range(MAX_WRITE_ATTEMPTS):
-                changes, unclear = self._plan_writes(keys, is_wanted, unmerged_records)
-                found = self._write_documents(changes) if changes else {}
-                if unclear:
-                    found |= zip(
-                        unclear,
-                        self._run_store_operation(self.store.read_documents, unclear),
+                changes, keys_to_read = self._plan_writes(keys, is_write_needed, unmerged_records)
+                conflicts = self._write_documents(changes) if changes else {}
+                if keys_to_read:
+                    conflicts |= zip(
+                        keys_to_read,
+                        self._run_store_operation(self.store.read_documents, keys_to_read),
                         strict=True,
                     )
                 keys = [
                     key
-                    for key, text in found.items()
+                    for key, text in conflicts.items()
                     if self._merge_and_check_write_needed(key, text, unmerged_records)
                 ]
                 if not keys:
                     return
-                is_wanted = True
+                is_write_needed = True
                 self.store.conflict_retry_count += len(keys)
         finally:
             for key in unmerged_records:
@@ -130,13 +130,13 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         try:
             return self._merge_document(key, document)
         except ShmError:
-            theirs = BINDINGS_CODEC.remove_expired_parts(
+            stored_record = BINDINGS_CODEC.remove_expired_parts(
                 decode_location_document(document) or b"",
                 *self._binding_expiry_cutoffs(int(time.time())),
             )
             self.db_state_by_key[key], unmerged_records[key] = (
                 read_document_version(document),
-                theirs or b"",
+                stored_record or b"",
             )
             return True
 
@@ -162,14 +162,17 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 continue
             if unmerged_records.get(key):
                 record = BINDINGS_CODEC.merge(unmerged_records[key], record)
-            version, known = compute_document_version(record), self.db_state_by_key.get(key, b"")
-            if version == known:
+            version, known_version = (
+                compute_document_version(record),
+                self.db_state_by_key.get(key, b""),
+            )
+            if version == known_version:
                 continue
-            if force_write or has_newer_contact(version, known):
+            if force_write or has_newer_contact(version, known_version):
                 changes.append(
                     ConditionalDocumentWrite(
                         key,
-                        known,
+                        known_version,
                         encode_location_document(record, version, self.max_registration_s),
                     )
                 )
@@ -179,16 +182,16 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
     def _write_documents(self, changes: list[ConditionalDocumentWrite]) -> dict[bytes, bytes]:
         try:
-            others = self._run_store_operation(self.store.compare_and_set, changes)
+            conflicts = self._run_store_operation(self.store.compare_and_set, changes)
         except DatabaseUnavailable:
             self.counters.add(ids.STORAGE_FAILURES)
             raise
         for change in changes:
-            if change.aor not in others:
+            if change.aor not in conflicts:
                 self.db_state_by_key[change.aor] = change.document.version
         self.counters.add(ids.STORAGE_TRANSACTIONS)
-        self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(changes) - len(others))
-        return others
+        self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(changes) - len(conflicts))
+        return conflicts
 
     # -- Reading from the store ------------------------------------------------------------------
 
@@ -201,28 +204,29 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         remembered. A later compare-and-set write therefore fails instead of overwriting contacts
         that this node has not merged.
         """
-        theirs = decode_location_document(document)
+        stored_record = decode_location_document(document)
         now = int(time.time())
-        if theirs is not None and BINDINGS_CODEC.highest_version(theirs) >= record_version_for_time(
-            now + MAX_FUTURE_TIMESTAMP_S
-        ):
+        if stored_record is not None and BINDINGS_CODEC.highest_version(
+            stored_record
+        ) >= record_version_for_time(now + MAX_FUTURE_TIMESTAMP_S):
             self.report_bad_record(
                 "row not loaded",
                 key,
                 ValueError("its version is from the future: check the clocks"),
             )
-            theirs = None
-        ours = (
+            stored_record = None
+        local_record = (
             self.table.read_with_commit_stamp(key)[0]
-            if theirs is None
-            else self._merge_record_into_memory(key, theirs, now)
+            if stored_record is None
+            else self._merge_record_into_memory(key, stored_record, now)
         )
         if document:
             self.db_state_by_key[key] = read_document_version(document)
         else:
             self.db_state_by_key.pop(key, None)
-        return ours is not None and (
-            theirs is None or BINDINGS_CODEC.merge(theirs, ours) is not theirs
+        return local_record is not None and (
+            stored_record is None
+            or BINDINGS_CODEC.merge(stored_record, local_record) is not stored_record
         )
 
     def _merge_record_into_memory(self, key: bytes, stored_record: bytes, now: int) -> bytes | None:
@@ -233,21 +237,25 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         cutoffs = self._binding_expiry_cutoffs(now)
         while True:
-            ours, commit_stamp = self.table.read_with_commit_stamp(key)
-            if ours is not None and binding_count(ours) < 0:
-                ours = None
-            merged = stored_record if ours is None else BINDINGS_CODEC.merge(ours, stored_record)
-            if merged is ours:
-                return ours
+            local_record, commit_stamp = self.table.read_with_commit_stamp(key)
+            if local_record is not None and binding_count(local_record) < 0:
+                local_record = None
+            merged = (
+                stored_record
+                if local_record is None
+                else BINDINGS_CODEC.merge(local_record, stored_record)
+            )
+            if merged is local_record:
+                return local_record
             remaining = BINDINGS_CODEC.remove_expired_parts(merged, *cutoffs)
-            if remaining is None and ours is None:
+            if remaining is None and local_record is None:
                 return None
             if (
                 remaining is not None
-                and ours is not None
-                and compute_document_version(remaining) == compute_document_version(ours)
+                and local_record is not None
+                and compute_document_version(remaining) == compute_document_version(local_record)
             ):
-                return ours
+                return local_record
             if commit_location_record(self.table, key, commit_stamp, remaining):
                 return remaining
 
@@ -264,10 +272,10 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         if self.store_generation_at_last_scan != self.store.generation:
             self.start_rescan()
         for _ in range(MAX_CHANGE_FEED_BATCHES_PER_POLL if self.change_feed_position else 0):
-            versions, self.change_feed_position, has_all = self._run_store_operation(
+            versions, self.change_feed_position, is_complete = self._run_store_operation(
                 self.store.read_change_feed, self.change_feed_position
             )
-            if not has_all:
+            if not is_complete:
                 self.start_rescan()
                 return
             self._load_documents(
@@ -300,14 +308,14 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         If this store was on standby and now takes over from another store, the call returns at once
         and the load continues in the background.
         """
-        takes_over = self.is_standby
+        was_standby = self.is_standby
         self.discard_cached_database_state()
-        before = self.table.gauge_total % TOMBSTONE_GAUGE_VALUE  # number of contacts
+        contacts_before = self.table.gauge_total % TOMBSTONE_GAUGE_VALUE  # number of contacts
         self.start_rescan()
-        while not takes_over and self.continue_rescan():
+        while not was_standby and self.continue_rescan():
             self.process_context.heartbeat()
         self.is_in_sync = True
-        return abs(self.table.gauge_total % TOMBSTONE_GAUGE_VALUE - before)
+        return abs(self.table.gauge_total % TOMBSTONE_GAUGE_VALUE - contacts_before)
 
     def enter_standby(self) -> None:
         """Put this key-value store on standby because another one now receives the writes.

@@ -170,16 +170,16 @@ class ContactTombstoneTable:
         except SqlStatementRejected as error:
             self._mark_table_unusable(str(error))
             return []
-        found = [row for row in rows if (row.id, row.version) not in self._seen_tombstones]
+        new_rows = [row for row in rows if (row.id, row.version) not in self._seen_tombstones]
         self._seen_tombstones = {(row.id, row.version) for row in rows}
         self._last_read_db_time = now
-        return [(bytes(row.aor), bytes(row.record)) for row in found]
+        return [(bytes(row.aor), bytes(row.record)) for row in new_rows]
 
     def _read(self, connection: Connection) -> tuple[int, Any]:
         now = self.clock.fetch_server_time(connection)
         if now >= self._next_purge_at and not self.database.is_read_only:
-            before = now - self.process_context.config.max_registration_seconds
-            connection.execute(statements.delete_old_tombstones(), {"before": before})
+            purge_before = now - self.process_context.config.max_registration_seconds
+            connection.execute(statements.delete_old_tombstones(), {"before": purge_before})
             self._next_purge_at = now + TOMBSTONE_PURGE_INTERVAL_S
         since = max(self._last_read_db_time - UNCOMMITTED_TOMBSTONE_MARGIN_S, 0)
         return now, connection.execute(statements.select_tombstones(), {"since": since}).all()
@@ -197,24 +197,24 @@ class LocationSqlMirror(SqlMirror):
     version_column = statements.LOCATION_VERSION_COLUMN
     rows_per_page = statements.ROWS_PER_PAGE
 
-    def __init__(self, child: ChildProcessContext, database: Database) -> None:
-        super().__init__(child, database, LOCATION, child.tables.location)
-        self.match_call_id = child.config.registrar.match_call_id
-        self.node_id = child.config.node.id
+    def __init__(self, process_context: ChildProcessContext, database: Database) -> None:
+        super().__init__(process_context, database, LOCATION, process_context.tables.location)
+        self.match_call_id = process_context.config.registrar.match_call_id
+        self.node_id = process_context.config.node.id
         self.clock = DatabaseClock(database.engine.dialect)
         self._apply_domain_settings()
-        replicated = child.config.is_content_replicated("location")
+        replicated = process_context.config.is_content_replicated("location")
         # With replication, a loaded row must not get a version that beats a peer's later change.
         self.max_future_timestamp_s = 0 if replicated else MAX_FUTURE_TIMESTAMP_S
         self.write_full_rows_until = 0.0  # until then, whole rows are written instead of refreshes
         self._contact_refresh_writer = BulkContactRefresher(database.engine.dialect)
-        self.tombstone_table = ContactTombstoneTable(child, database, self.clock)
+        self.tombstone_table = ContactTombstoneTable(process_context, database, self.clock)
         self.has_username_index = False  # whether `username` has an index
         self.is_kamailio_table = False  # such a table is read once and never written
         self.rows_not_fitting_in_memory = 0  # rows that did not fit into the in-memory table
         self.opensips_column_cache = OpensipsDataCache()
         self.startup_version = record_version_for_time(
-            int(child.tables.process_table.read_row(0).started_at)
+            int(process_context.tables.process_table.read_row(0).started_at)
         )
 
     def _apply_domain_settings(self) -> None:
@@ -232,19 +232,19 @@ class LocationSqlMirror(SqlMirror):
         If the domain that is omitted from `location` rows has changed, the affected rows are
         rewritten.
         """
-        before = self.omitted_domain
+        old_domain = self.omitted_domain
         self._apply_domain_settings()
-        if self.omitted_domain != before:
-            concerned = [
+        if self.omitted_domain != old_domain:
+            affected_keys = [
                 key
                 for key in self.db_state_by_key
-                if split_aor(key)[1] in (before, self.omitted_domain)
+                if split_aor(key)[1] in (old_domain, self.omitted_domain)
             ]
-            for key in concerned:
+            for key in affected_keys:
                 self.db_state_by_key[key] = self.db_state_by_key[key]._replace(
                     static_fields_digest=DIGEST_AFTER_UNCERTAIN_COMMIT
                 )
-            self.queue_changed_keys(concerned)
+            self.queue_changed_keys(affected_keys)
 
     def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
         """Return the SQL row changes that bring the database up to date with an AoR's record.
@@ -257,9 +257,9 @@ class LocationSqlMirror(SqlMirror):
                 stored = self._drop_deleted_contacts(key, stored)
         except CorruptRecord:
             return None
-        known, as_time = self.db_state_by_key.get(key), self.clock.to_datetime_string
+        known_rows, as_time = self.db_state_by_key.get(key), self.clock.to_datetime_string
         row_changes = compute_row_changes(
-            key, known, stored, as_time, self.match_call_id, self.omitted_domain
+            key, known_rows, stored, as_time, self.match_call_id, self.omitted_domain
         )
         if row_changes is None:
             return None
@@ -315,13 +315,13 @@ class LocationSqlMirror(SqlMirror):
         """
         if time.monotonic() < self.write_full_rows_until:
             return super().build_write_batch(keys)
-        refreshed, known, others = plan_location_writes(
+        refreshed, known_rows, other_keys = plan_location_writes(
             keys, self.table, self.db_state_by_key, self.node_id, self.clock.to_datetime_string
         )
         group = WriteBatch()
         group.contact_rows_to_refresh = refreshed
-        group.rows_after_commit_by_key.update(known)
-        for key, payload in others:
+        group.rows_after_commit_by_key.update(known_rows)
+        for key, payload in other_keys:
             self.add_to_batch(group, key, payload)
         return group
 
@@ -349,9 +349,9 @@ class LocationSqlMirror(SqlMirror):
         Another node may have written such rows, so they are looked up by username.
         """
         tombstones = [
-            (key, item)
-            for key, item in removed_contacts
-            if item.reg_id or is_wildcard_tombstone(item)
+            (key, removed)
+            for key, removed in removed_contacts
+            if removed.reg_id or is_wildcard_tombstone(removed)
         ]
         if not tombstones or not self.has_username_index:
             return
@@ -359,15 +359,15 @@ class LocationSqlMirror(SqlMirror):
             split_aor(key)[0].decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
             for key, _ in tombstones
         }
-        gone = []
-        for found in connection.execute(statements.select_contacts_of_users(names)).all():
-            row = dict(found._mapping)
+        deletions = []
+        for result_row in connection.execute(statements.select_contacts_of_users(names)).all():
+            row = dict(result_row._mapping)
             aor, binding = self.reader.read_binding(row)
-            for key, item in tombstones:
-                if key == aor and tombstone_removes_binding(item, binding):
-                    known = self._record_version_as_hex(item.version)
-                    gone.append({"identity": row["contact_id"], "known": known})
-        for chunk in split_into_write_chunks(gone, DELETE_CHUNK_ROWS):
+            for key, removed in tombstones:
+                if key == aor and tombstone_removes_binding(removed, binding):
+                    removed_version = self._record_version_as_hex(removed.version)
+                    deletions.append({"identity": row["contact_id"], "known": removed_version})
+        for chunk in split_into_write_chunks(deletions, DELETE_CHUNK_ROWS):
             connection.execute(self._delete_statement, chunk)
 
     def _write_records(self, keys: list[bytes]) -> None:
@@ -393,12 +393,12 @@ class LocationSqlMirror(SqlMirror):
         statement = statements.select_contacts_by_id(
             item["identity"] for item in batch.rows_to_delete
         )
-        new = [(self.reader.read_binding(row)[1], row) for row in batch.rows_to_upsert]
-        old = [dict(row._mapping) for row in self.database.fetch_rows(statement)]
+        new_rows = [(self.reader.read_binding(row)[1], row) for row in batch.rows_to_upsert]
+        old_rows = [dict(row._mapping) for row in self.database.fetch_rows(statement)]
         return {
             item["contact_id"]: row
-            for item in old
-            for binding, row in new
+            for item in old_rows
+            for binding, row in new_rows
             if self._is_same_contact(binding, self.reader.read_binding(item)[1])
         }
 
@@ -448,9 +448,9 @@ class LocationSqlMirror(SqlMirror):
         A contact that has re-registered here since is newer and is kept.
         """
         reader = LocationRowReader(default_domain(self.process_context), int)
-        changed, after = 0, -1
-        while rows := self.database.fetch_rows(_SELECT_KAMAILIO_LOCATION_BATCH, after=after):
-            now, after = int(time.time()), rows[-1].id
+        changed, last_id = 0, -1
+        while rows := self.database.fetch_rows(_SELECT_KAMAILIO_LOCATION_BATCH, after=last_id):
+            now, last_id = int(time.time()), rows[-1].id
             for row in rows:
                 key, binding = reader.read_binding(convert_location(row._mapping))
                 binding.version, binding.origin = (
@@ -515,11 +515,11 @@ class LocationSqlMirror(SqlMirror):
         """
         if self.is_kamailio_table:
             return
-        latest = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_FUTURE_TIMESTAMP_S)
+        max_version = record_version_for_time(int(time.time()) + MAX_TOMBSTONE_FUTURE_TIMESTAMP_S)
         for key, record in self.tombstone_table.read_new_tombstones():
             if (
                 BINDINGS_CODEC.is_valid_body(record)
-                and BINDINGS_CODEC.highest_version(record) < latest
+                and BINDINGS_CODEC.highest_version(record) < max_version
             ):
                 with suppress(ShmError):
                     self._apply_tombstone(key, record)
@@ -541,14 +541,16 @@ class LocationSqlMirror(SqlMirror):
             raise self.on_bad_schema(
                 SqlSchemaMismatch("location.expires is a date column: run `sipherd db check`")
             )
-        found: dict[bytes, list[LoadedBinding]] = {}
+        bindings_by_aor: dict[bytes, list[LoadedBinding]] = {}
         for row in rows:
             key, binding = self.reader.read_binding(row)
             self.opensips_column_cache.store_row(key, row)
             binding.version = binding.version or self._version_for_opensips_row(key, binding)
             binding.origin = binding.origin or self.node_id
-            found.setdefault(key, []).append((int(row["contact_id"]), binding.version, binding))
-        return sum(self._load_aor(key, loaded) for key, loaded in found.items())
+            bindings_by_aor.setdefault(key, []).append(
+                (int(row["contact_id"]), binding.version, binding)
+            )
+        return sum(self._load_aor(key, loaded) for key, loaded in bindings_by_aor.items())
 
     def _version_for_opensips_row(self, key: bytes, binding: Binding) -> int:
         """Return the record version to assign to a `location` row that OpenSIPS wrote.
@@ -563,10 +565,10 @@ class LocationSqlMirror(SqlMirror):
         version = record_version_for_time(binding.modified) or 1
         payload = self.table.read_with_commit_stamp(key)[0]
         stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
-        for item in stored:
+        for stored_binding in stored:
             if (
-                self._is_same_contact(item, binding)
-                and version != item.version < self.startup_version
+                self._is_same_contact(stored_binding, binding)
+                and version != stored_binding.version < self.startup_version
             ):
                 return max(version, self.startup_version)
         return version
@@ -577,15 +579,15 @@ class LocationSqlMirror(SqlMirror):
         If the in-memory table has no room for the rows, they are ignored entirely, so that they are
         not later deleted from the database as obsolete.
         """
-        before = self.db_state_by_key.get(key, NO_KNOWN_ROWS)
-        rows = before.versions_by_row_id
+        known_rows = self.db_state_by_key.get(key, NO_KNOWN_ROWS)
+        rows = known_rows.versions_by_row_id
         if all(rows.get(identity) == version for identity, version, _ in loaded_bindings):
             return False
         now = int(time.time())
-        highest = record_version_for_time(now + self.max_future_timestamp_s)
+        max_version = record_version_for_time(now + self.max_future_timestamp_s)
         bindings = [binding for _, _, binding in loaded_bindings]
         for binding in bindings:
-            binding.version = min(binding.version, highest)
+            binding.version = min(binding.version, max_version)
         try:
             changed = self._merge_bindings(key, bindings, now)
         except TableFull:
@@ -596,7 +598,7 @@ class LocationSqlMirror(SqlMirror):
             return False
         rows.update({identity: version for identity, version, _ in loaded_bindings})
         self.db_state_by_key[key] = make_known_rows(
-            rows.items(), removal_version=before.newest_tombstone_version
+            rows.items(), removal_version=known_rows.newest_tombstone_version
         )
         self.keys_to_write[key] = None  # the in-memory record may be newer
         return changed

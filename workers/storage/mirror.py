@@ -111,17 +111,17 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
     keys = list(mirror.db_state_by_key)
     for start in range(0, len(keys), RECORDS_PER_RESCAN_STEP):
         for key in keys[start : start + RECORDS_PER_RESCAN_STEP]:
-            known = mirror.db_state_by_key.get(key)
-            if known is None:
+            known_rows = mirror.db_state_by_key.get(key)
+            if known_rows is None:
                 continue
-            there = [
+            present_rows = [
                 (identity, version)
-                for identity, version in known.versions_by_row_id.items()
+                for identity, version in known_rows.versions_by_row_id.items()
                 if version >= start_version or _sorted_contains(seen, identity)
             ]
-            if 2 * len(there) < len(known.row_ids_and_versions):
+            if 2 * len(present_rows) < len(known_rows.row_ids_and_versions):
                 mirror.db_state_by_key[key] = make_known_rows(
-                    there, 0, known.newest_tombstone_version
+                    present_rows, 0, known_rows.newest_tombstone_version
                 )
                 mirror.queue_changed_keys([key])
         yield True
@@ -129,8 +129,8 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
 
 def _sorted_contains(numbers: array[int], number: int) -> bool:
     """Return True if a sorted array contains a number."""
-    at = bisect_left(numbers, number)
-    return at < len(numbers) and numbers[at] == number
+    index = bisect_left(numbers, number)
+    return index < len(numbers) and numbers[index] == number
 
 
 class SqlMirror(MirroredTable[KnownDatabaseRows]):
@@ -143,9 +143,13 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     rows_per_page: int
 
     def __init__(
-        self, child: ChildProcessContext, database: Database, table_id: int, table: SharedHashTable
+        self,
+        process_context: ChildProcessContext,
+        database: Database,
+        table_id: int,
+        table: SharedHashTable,
     ) -> None:
-        super().__init__(child, database, table_id, table)
+        super().__init__(process_context, database, table_id, table)
         self.database = database
         self.table_name = self.version_column.table.name
         # lower versions were in the database at the last shutdown; 0 if unknown
@@ -243,14 +247,14 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """
         group = self.build_write_batch([key])
         group.rows_to_upsert = [self.escape_row_to_ascii(row) for row in group.rows_to_upsert]
-        is_whole = True
+        is_complete = True
         for batch in group.split_by_row(self.replacement_rows_by_deleted_id(group)):
             try:
                 self._commit(batch)
             except SqlStatementRejected as error:
-                is_whole = False
+                is_complete = False
                 self.on_write_rejected(key, batch, error)
-        if is_whole:
+        if is_complete:
             self._remember_written_rows(group)
 
     def on_write_rejected(self, key: bytes, batch: WriteBatch, error: SqlStatementRejected) -> None:
@@ -290,9 +294,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
-            for key, known in batch.rows_after_commit_by_key.items():
+            for key, known_rows in batch.rows_after_commit_by_key.items():
                 self.db_state_by_key[key] = union_of_known_rows(
-                    self.db_state_by_key.get(key), known
+                    self.db_state_by_key.get(key), known_rows
                 )
             if isinstance(error, SqlSchemaMismatch):
                 raise self.on_bad_schema(error) from None
@@ -306,11 +310,11 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
     def _remember_written_rows(self, batch: WriteBatch) -> None:
         """Remember which rows each record has in the database after a batch is written."""
-        for key, known in batch.rows_after_commit_by_key.items():
-            if known is None:
+        for key, known_rows in batch.rows_after_commit_by_key.items():
+            if known_rows is None:
                 self.db_state_by_key.pop(key, None)
             else:
-                self.db_state_by_key[key] = known
+                self.db_state_by_key[key] = known_rows
 
     def execute_batch(self, connection: Connection, batch: WriteBatch) -> None:
         """Execute a write batch's deletes and upserts inside a transaction."""
@@ -351,15 +355,15 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     def read_row_pages(self, limit: int) -> Iterator[list[LocationRow]]:
         """Yield all rows in primary key order, in pages of `limit` rows."""
         statement = select_page(self.version_column.table, limit)
-        after = -1
+        last_id = -1
         names = [column.name for column in statement.selected_columns]
         while True:
-            found = self._fetch_rows_after(statement, after)
-            rows = [dict(zip(names, row, strict=True)) for row in found]
+            page = self._fetch_rows_after(statement, last_id)
+            rows = [dict(zip(names, row, strict=True)) for row in page]
             yield rows
             if len(rows) < limit:
                 return
-            after = rows[-1][self.id_column]
+            last_id = rows[-1][self.id_column]
 
     def _fetch_rows_after(self, statement: Any, after_id: int) -> Any:
         try:
@@ -373,17 +377,17 @@ def record_version_for_time(seconds: int) -> int:
     return seconds * 1_000 << RECORD_VERSION_COUNTER_BITS
 
 
-def default_domain(child: ChildProcessContext) -> bytes:
+def default_domain(process_context: ChildProcessContext) -> bytes:
     """Return the SIP domain to assume for database rows that have none: the first local domain, or
     else the first listener's address.
     """
-    config = child.config
+    config = process_context.config
     host = config.listen.udp[0].host
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()
 
 
-def domain_omitted_from_location_rows(child: ChildProcessContext) -> bytes:
+def domain_omitted_from_location_rows(process_context: ChildProcessContext) -> bytes:
     """Return the default SIP domain if `location` rows are stored without it (`[storage]
     use_domain` is off), otherwise b"".
     """
-    return b"" if child.config.storage.use_domain else default_domain(child)
+    return b"" if process_context.config.storage.use_domain else default_domain(process_context)

@@ -38,12 +38,12 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
 
     def operation(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
-        have = kamailio.existing_tables - (kamailio.names - {schema.subscriber.name})
+        tables = kamailio.existing_tables - (kamailio.names - {schema.subscriber.name})
         return [
-            sentence
+            message
             for table, check in COMPATIBILITY_CHECKS
-            if table.name in have
-            for sentence in check(connection, config)
+            if table.name in tables
+            for message in check(connection, config)
         ]
 
     return run_in_db_transaction(url, operation)
@@ -66,11 +66,13 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
     ]
     if rows and config.storage.mode == NO_DB:
         yield f'{len(rows)} contacts are not loaded with [storage] mode = "{NO_DB}"'
-    without = sum(not row.domain for row in rows)
-    if without and config.storage.use_domain:
-        yield f"{without} contacts have no domain: set [storage] use_domain = false to omit it too"
-    elif len(rows) > without and not config.storage.use_domain:
-        yield f"{len(rows) - without} contacts have a domain: set [storage] use_domain = true"
+    no_domain = sum(not row.domain for row in rows)
+    if no_domain and config.storage.use_domain:
+        yield (
+            f"{no_domain} contacts have no domain: set [storage] use_domain = false to omit it too"
+        )
+    elif len(rows) > no_domain and not config.storage.use_domain:
+        yield f"{len(rows) - no_domain} contacts have a domain: set [storage] use_domain = true"
     max_contacts = max(Counter((row.username, row.domain) for row in rows).values(), default=0)
     if max_contacts > settings.max_contacts:
         yield f"a user has {max_contacts} contacts: set [registrar] max_contacts = {max_contacts}"
@@ -114,7 +116,7 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
             f"{len(rows)} established calls would not be tracked: set [dialog] enabled = true, "
             'db_mode = "realtime"'
         )
-    fitting = [
+    hash_sizes = [
         1 << bits
         for bits in range(MAX_HASH_BITS + 1)
         if all(
@@ -122,34 +124,36 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
             for row in rows
         )
     ]
-    if rows and fitting and settings.hash_size not in fitting:
+    if rows and hash_sizes and settings.hash_size not in hash_sizes:
         size = (
             OPENSIPS_DEFAULT_DIALOG_HASH_SIZE
-            if OPENSIPS_DEFAULT_DIALOG_HASH_SIZE in fitting
-            else fitting[0]
+            if OPENSIPS_DEFAULT_DIALOG_HASH_SIZE in hash_sizes
+            else hash_sizes[0]
         )
         yield f"OpenSIPS uses a different dialog hash size: set [dialog] hash_size = {size}"
-    used = {
+    used_profiles = {
         (name.partition(b"/")[0].decode(errors="replace"), bool(value))
         for row in rows
         for name, value in parse_opensips_list(_to_bytes(row.profiles or ""))
     }
-    for name, has_value in sorted(used):
-        declared = settings.profiles if has_value else settings.profiles_no_value
-        if settings.is_stored_in_database and name not in declared:
-            where = "profiles" if has_value else "profiles_no_value"
-            yield f'calls are in the profile {name}: set [dialog] {where} = [..., "{name}"]'
-    ours = {str(item) for item in config.listen.udp}
-    foreign = {str(row.caller_sock) for row in rows if str(row.caller_sock).startswith("udp:")}
-    for socket in sorted(item for item in foreign if item[4:] not in ours):
+    for name, has_value in sorted(used_profiles):
+        configured = settings.profiles if has_value else settings.profiles_no_value
+        if settings.is_stored_in_database and name not in configured:
+            setting = "profiles" if has_value else "profiles_no_value"
+            yield f'calls are in the profile {name}: set [dialog] {setting} = [..., "{name}"]'
+    local_sockets = {str(item) for item in config.listen.udp}
+    foreign_sockets = {
+        str(row.caller_sock) for row in rows if str(row.caller_sock).startswith("udp:")
+    }
+    for socket in sorted(item for item in foreign_sockets if item[4:] not in local_sockets):
         yield f'calls came in at {socket}: set [listen] udp = [..., "{socket[4:]}"]'
 
 
 def _check_subscriber_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield a message if subscribers have only plaintext passwords that would be ignored."""
     table = schema.subscriber.c
-    plain = select(func.count()).where(table.ha1 == "", table.password != "")
-    count = connection.execute(plain).scalar_one()
+    plaintext_query = select(func.count()).where(table.ha1 == "", table.password != "")
+    count = connection.execute(plaintext_query).scalar_one()
     if count and not config.auth.calculate_ha1:
         yield f"{count} users have only a plain-text password: set [auth] calculate_ha1 = true"
 

@@ -84,7 +84,7 @@ class PolicySqlSession:
         `seconds` is the time limit. Column values are encoded as text, or with their type if
         `is_typed` is set.
         """
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
 
         def operation(connection: Connection) -> None:
             self.database.set_query_limits(connection, seconds, MAX_SQL_ROWS + 1)
@@ -97,7 +97,7 @@ class PolicySqlSession:
                         results.append((QueryStatus.TOO_LARGE, []))
                         return
                     results.append((QueryStatus.ANSWERED, encoded))
-                    if time.monotonic() > until:
+                    if time.monotonic() > deadline:
                         return
 
         self._run(operation)

@@ -141,8 +141,8 @@ class PolicySqlPool:
         )
         readers = [PolicySqlSession(url, log, is_read_only=True, count=count) for url in urls]
         writers = [PolicySqlSession(url, log, is_read_only=False) for url in urls]
-        mine = [item.database for item in readers + writers]
-        databases = list(zip(mine, 2 * list(self.databases), strict=True))
+        thread_databases = [item.database for item in readers + writers]
+        databases = list(zip(thread_databases, 2 * list(self.databases), strict=True))
         while True:
             batch = self.wait_for_next_batch(databases)
             previous = self._batching_state(batch[0].statement, time.monotonic())
@@ -159,19 +159,19 @@ class PolicySqlPool:
         """Execute a batch of a policy's SQL statements, skipping those that have timed out, and
         send the results to the workers.
         """
-        began = time.monotonic()
-        jobs = [job for job in batch if job.deadline > began]
+        started_at = time.monotonic()
+        jobs = [job for job in batch if job.deadline > started_at]
         if not jobs:
             return
         if jobs[0].query.kind == QueryKind.CHANGE:
-            results = [self.run_write(writers, jobs[0], jobs[0].deadline - began)]
+            results = [self.run_write(writers, jobs[0], jobs[0].deadline - started_at)]
         else:
             seconds = (
-                ceil((jobs[-1].deadline - began) / QUERY_TIMEOUT_GRANULARITY_S)
+                ceil((jobs[-1].deadline - started_at) / QUERY_TIMEOUT_GRANULARITY_S)
                 * QUERY_TIMEOUT_GRANULARITY_S
             )
             results = self.run_queries(readers, jobs, seconds)
-            self._record_duration(jobs[0].statement, began)
+            self._record_duration(jobs[0].statement, started_at)
         for job, (status, rows) in zip(jobs, results, strict=True):
             self.query_handler.send_result(job.query, status, rows)
         if self.query_handler.result_sender.pending_messages:  # the main loop retries them
@@ -188,13 +188,13 @@ class PolicySqlPool:
         """
         while True:
             failed = [
-                (item, database)
-                for item, database in databases
-                if item.breaker.consecutive_failure_count
+                (thread_database, database)
+                for thread_database, database in databases
+                if thread_database.breaker.consecutive_failure_count
             ]
-            for item, database in failed:
+            for thread_database, database in failed:
                 if database.breaker.is_enabled:
-                    item.is_available()
+                    thread_database.is_available()
             with suppress(queue.Empty):
                 return self.batch_queue.get(
                     timeout=FAILED_DATABASE_PROBE_INTERVAL_S if failed else None
@@ -205,7 +205,9 @@ class PolicySqlPool:
         with self._lock:
             self._queued_query_count -= len(batch)
             self._unfilled_query_batches = {
-                key: each for key, each in self._unfilled_query_batches.items() if each is not batch
+                key: open_batch
+                for key, open_batch in self._unfilled_query_batches.items()
+                if open_batch is not batch
             }
 
     def _record_duration(self, statement: str, started_at: float) -> None:
@@ -235,7 +237,7 @@ class PolicySqlPool:
         statement, is_typed = jobs[0].statement, jobs[0].query.kind == QueryKind.TYPED_QUERY
         parameters = [job.parameters for job in jobs]
         results: list[StatusAndRows] = []
-        until = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         pairs = zip(readers, self.databases, strict=True)
         for reader, database in sorted(pairs, key=lambda pair: pair[1].is_read_only):
             while database.breaker.is_enabled and len(results) < len(jobs):
@@ -247,7 +249,7 @@ class PolicySqlPool:
                     results.append((QueryStatus.ANSWERED, []))
                 except SqlStatementRejected as error:
                     results.append(self._log_rejected_statement(error))
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     return _pad_results(results, len(jobs), QueryStatus.TOO_LATE)
         return _pad_results(results, len(jobs), QueryStatus.UNAVAILABLE)
 

@@ -113,16 +113,18 @@ class PostgresqlStatements:
             sql = f"SELECT * FROM ({sql}) AS policy_query LIMIT {MAX_SQL_ROWS + 1}"
             encoding = _encoding_of(cursor)
             stream = cursor.stream(sql.encode(encoding), parameters)
-            first = next(stream, None)
+            first_row = next(stream, None)
             result = cursor.pgresult
-            if first is None or result is None:
+            if first_row is None or result is None:
                 yield []
                 return
             columns = range(result.nfields)
-            oids = [result.ftype(at) for at in columns]
+            oids = [result.ftype(index) for index in columns]
             try:
-                yield [(result.fname(at) or b"").decode(encoding, "replace") for at in columns]
-                for row in chain([first], stream):
+                yield [
+                    (result.fname(index) or b"").decode(encoding, "replace") for index in columns
+                ]
+                for row in chain([first_row], stream):
                     yield [
                         _decode_column_value(data, converters.get(oid), encoding)
                         for data, oid in zip(row, oids, strict=True)
@@ -150,11 +152,11 @@ class PostgresqlStatements:
         parameters: list[SqlParameterValue] = []
         as_text = self._parameters_cast_to_text.get(statement, ())
 
-        def number(found: re.Match[str]) -> str:
-            parameters.append(values[found[1]])
+        def to_numbered(match: re.Match[str]) -> str:
+            parameters.append(values[match[1]])
             return f"${len(parameters)}" + ("::text" if len(parameters) in as_text else "")
 
-        return PLACEHOLDER_PATTERN.sub(number, statement), parameters
+        return PLACEHOLDER_PATTERN.sub(to_numbered, statement), parameters
 
     @contextmanager
     def _open_cursor(
@@ -182,10 +184,10 @@ class PostgresqlStatements:
     def _cast_untyped_parameter_to_text(self, statement: str, message: str) -> None:
         if len(self._parameters_cast_to_text) >= MAX_CACHED_STATEMENTS:
             self._parameters_cast_to_text.clear()
-        known = self._parameters_cast_to_text.setdefault(statement, set())
+        cast_parameters = self._parameters_cast_to_text.setdefault(statement, set())
         match = _PARAMETER_NUMBER_PATTERN.search(message)
-        if match and int(match[1]) not in known:
-            known.add(int(match[1]))
+        if match and int(match[1]) not in cast_parameters:
+            cast_parameters.add(int(match[1]))
             self._was_parameter_cast_added = True
 
 

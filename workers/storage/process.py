@@ -85,9 +85,9 @@ class VirtualIpTakeoverWatcher:
     registrations that were made on the other server.
     """
 
-    def __init__(self, child: ChildProcessContext, database_set: DatabaseSet) -> None:
-        config = child.config
-        self._process_context, self._database_set = child, database_set
+    def __init__(self, process_context: ChildProcessContext, database_set: DatabaseSet) -> None:
+        config = process_context.config
+        self._process_context, self._database_set = process_context, database_set
         self._next_poll_at = 0.0
         self._ownership_by_virtual_ip: dict[Address, bool] = {}
         self._address_watcher: NetlinkAddressWatcher | None = None
@@ -107,18 +107,20 @@ class VirtualIpTakeoverWatcher:
         self._address_watcher.read_pending_messages()
         if not self._address_watcher.table.is_complete:
             return
-        has = self._address_watcher.table.has_address
-        hosts = {item.host for item in self._process_context.config.listen.udp}
-        is_local = {address: has(address) for address in map(ipaddress.ip_address, hosts)}
-        came = [
-            str(item)
-            for item, is_here in is_local.items()
-            if is_here > self._ownership_by_virtual_ip.get(item, True)
+        has_address = self._address_watcher.table.has_address
+        hosts = {ip.host for ip in self._process_context.config.listen.udp}
+        is_local = {address: has_address(address) for address in map(ipaddress.ip_address, hosts)}
+        new_addresses = [
+            str(ip)
+            for ip, is_local_now in is_local.items()
+            if is_local_now > self._ownership_by_virtual_ip.get(ip, True)
         ]
         self._ownership_by_virtual_ip = is_local
-        if came:
+        if new_addresses:
             self._process_context.log.info(
-                "virtual IP acquired", address=came[0], remedy="reloading from the database"
+                "virtual IP acquired",
+                address=new_addresses[0],
+                remedy="reloading from the database",
             )
             self._start_rereading_location_table()
 
@@ -203,14 +205,14 @@ class StorageProcess:
             handlers[QueryKind.LOOKUP] = self.sql_only_registrar.handle_location_lookup
         return handlers
 
-    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback | None:
+    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
         """Prepare the storage process for a configuration reload.
 
         Return None while gateway tables that the new configuration adds are still loading.
         Otherwise return the function that commits the reload, which also applies the new settings
         to the table mirrors and the sql-only registrar.
         """
-        commit = self.gateway_loader.prepare_reload(child)
+        commit = self.gateway_loader.prepare_reload(process_context)
         if commit is None:
             return None
 
@@ -225,24 +227,24 @@ class StorageProcess:
 
     def serve(self) -> int:
         """Run the main loop until told to stop, then write the remaining changes."""
-        child = self.process_context
+        process_context = self.process_context
         poll = select.poll()
-        for fd in (child.stop_fd, child.supervisor_liveness_fd, self.wake_fd):
+        for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd, self.wake_fd):
             poll.register(fd, select.POLLIN)
-        ended = {child.stop_fd, child.supervisor_liveness_fd}
-        child.heartbeat()
+        exit_fds = {process_context.stop_fd, process_context.supervisor_liveness_fd}
+        process_context.heartbeat()
         while True:
-            busy = self.tick(time.monotonic())
-            child.heartbeat()
-            child.change_ring_reader_waker.wake()
-            if busy or not self._arm_wakeups_before_sleep():
+            is_busy = self.tick(time.monotonic())
+            process_context.heartbeat()
+            process_context.change_ring_reader_waker.wake()
+            if is_busy or not self._arm_wakeups_before_sleep():
                 ready = poll.poll(0)
             else:
                 ready = poll.poll(self.poll_timeout_s() * 1_000)
             self.change_ring.cancel_reader_wakeup(STORAGE_CHANGE_READER)
             self.query_inbox.cancel_wakeup_request()
             for fd, _ in ready:
-                if fd in ended:
+                if fd in exit_fds:
                     return self.shut_down()
                 with suppress(BlockingIOError):
                     os.eventfd_read(fd)
@@ -287,25 +289,29 @@ class StorageProcess:
 
     def _run_background_tasks(self, now: float) -> bool:
         """Write table changes and run the periodic tasks; return True if more work is waiting."""
-        took = 0
+        change_count = 0
         if self.write_interval_s_by_table:
-            took = self.read_change_ring(now)
+            change_count = self.read_change_ring(now)
             if (
                 now >= self.next_active_db_selection_at
                 or not self.database_set.has_active_databases
             ):
                 self.next_active_db_selection_at = now + DATABASE_RETRY_INTERVAL_S
-                before = self.database_set.active_databases
+                active_before = self.database_set.active_databases
                 self.database_set.select_active_databases()
-                if self.database_set.active_databases != before:
+                if self.database_set.active_databases != active_before:
                     self.publish_status()
-            due = {number for number, at in self.next_write_at_by_table.items() if now >= at}
-            if due:
-                for number in due:
-                    self.next_write_at_by_table[number] = (
-                        now + self.write_interval_s_by_table[number]
+            due_tables = {
+                table_id
+                for table_id, next_write_at in self.next_write_at_by_table.items()
+                if now >= next_write_at
+            }
+            if due_tables:
+                for table_id in due_tables:
+                    self.next_write_at_by_table[table_id] = (
+                        now + self.write_interval_s_by_table[table_id]
                     )
-                self._flush_tables(due)
+                self._flush_tables(due_tables)
         if self.sql_only_registrar is not None:
             self.sql_only_registrar.delete_expired_contacts(now)
         self.database_set.poll_remote_changes(now)
@@ -321,11 +327,11 @@ class StorageProcess:
                     # probe it, so that recovery is noticed without a failed query
                     store.database.is_available()
             self.publish_status()
-        more = (
+        has_more = (
             self.subscriber_preloader.tick(int(time.time())) or self.database_set.continue_rescan()
         )
-        more = self.cdr_writer.tick(now) or more
-        return more or took == MAX_TABLE_CHANGES_PER_TICK
+        has_more = self.cdr_writer.tick(now) or has_more
+        return has_more or change_count == MAX_TABLE_CHANGES_PER_TICK
 
     def read_change_ring(self, now: float) -> int:
         """Read the new entries of the shared log of table changes and queue them for the databases.
@@ -352,10 +358,10 @@ class StorageProcess:
         Return True if all databases in use now have the changes. Workers that are waiting for
         registrations to be stored are notified.
         """
-        position, has_all = self.table_change_reader.position, True
+        position, is_written = self.table_change_reader.position, True
         for table_id in sorted(tables):  # registrations first
             if not self.database_set.flush(table_id):
-                has_all = False
+                is_written = False
             elif table_id == LOCATION:
                 self.rejected_write_log.add(self.database_set.pop_rejected_writes(), position)
                 self.change_ring.set_processed_position(STORAGE_CHANGE_READER, position)
@@ -363,27 +369,29 @@ class StorageProcess:
                     broadcast_to_workers(
                         self.process_context, InternalMessage.DATABASE_WRITES_COMMITTED, b""
                     )
-        return has_all
+        return is_written
 
     def shut_down(self) -> int:
         """Shut down: keep writing until the workers have exited, then flush the rest."""
         deadline = time.monotonic() + SHUTDOWN_GRACE_S
-        slots = self.process_context.tables.process_table
-        is_alone = False
-        while time.monotonic() < deadline and not is_alone:
+        process_table = self.process_context.tables.process_table
+        have_workers_exited = False
+        while time.monotonic() < deadline and not have_workers_exited:
             self.tick(time.monotonic())
             self.process_context.heartbeat()
-            is_alone = not any(row.role.startswith("udp worker") for row in slots.occupied_rows())
-            if not is_alone:
+            have_workers_exited = not any(
+                row.role.startswith("udp worker") for row in process_table.occupied_rows()
+            )
+            if not have_workers_exited:
                 select.select([], [], [], 0.01)
         while self.read_change_ring(time.monotonic()):
             pass
         if self._flush_tables(set(self.write_interval_s_by_table)):
-            if is_alone and self.database_set.is_in_sync:
-                followed = [
+            if have_workers_exited and self.database_set.is_in_sync:
+                all_mirrors = [
                     item for store in self.database_set.active_databases for item in store.mirrors
                 ]
-                mirrors = [item for item in followed if isinstance(item, SqlMirror)]
+                mirrors = [item for item in all_mirrors if isinstance(item, SqlMirror)]
                 databases = {item.database for item in mirrors}
                 tables = [item.table for item in mirrors]
                 write_shutdown_marker(databases, self.process_context.config.node.id, tables)
@@ -436,8 +444,8 @@ class StorageProcess:
         """Write all changes made so far, in all mirrored tables."""
         while self.read_change_ring(time.monotonic()) == MAX_TABLE_CHANGES_PER_TICK:
             pass
-        has_all = self._flush_tables(set(self.write_interval_s_by_table))
-        self.last_flush_succeeded = has_all and self.database_set.is_in_sync
+        is_written = self._flush_tables(set(self.write_interval_s_by_table))
+        self.last_flush_succeeded = is_written and self.database_set.is_in_sync
 
     def _handle_ul_sync_command(self, query: StorageQuery) -> None:
         """Handle the `ul_sync` command: synchronize the registrations with the `location` table.
@@ -466,10 +474,10 @@ class StorageProcess:
 
         The command can also make a database that is down be retried at once.
         """
-        index, allowed, again = (int(field or 0) for field in query.fields)
+        index, may_use, retry_now = (int(field or 0) for field in query.fields)
         breaker = self.database_set.mirrored_databases[index].database.breaker
-        breaker.is_enabled = bool(allowed)
-        if again:
+        breaker.is_enabled = bool(may_use)
+        if retry_now:
             breaker.reset_backoff()
         self.next_active_db_selection_at = 0.0
         self.publish_status()
@@ -503,21 +511,23 @@ class StorageProcess:
         """Return the current database faults for the health check, as a mapping from fault name to
         explanation.
         """
-        found = {}
+        impairments = {}
         if missing := ", ".join(self.required_table_checker.missing_tables):
-            found["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
+            impairments["tables"] = (
+                f"the database lacks the table {missing}: run `sipherd db create`"
+            )
         if (
             self.gateway_loader.load_error
             and configured_gateway_tables(self.process_context.config).has_tables
         ):
-            found["gateways"] = (
+            impairments["gateways"] = (
                 f"the gateway tables cannot be loaded: {self.gateway_loader.load_error}"
             )
         if failure := self.provisioning_replicator.describe_failure():
-            found["provisioning"] = f"provisioned rows are not replicated: {failure}"
+            impairments["provisioning"] = f"provisioned rows are not replicated: {failure}"
         for database, failure in self.cdr_writer.error_by_database.items():
-            found["cdr_tables"] = f"CDRs cannot be copied to {database.name}: {failure}"
-        return found
+            impairments["cdr_tables"] = f"CDRs cannot be copied to {database.name}: {failure}"
+        return impairments
 
 
 def db_write_interval_by_table(config: Config) -> dict[int, float]:
@@ -537,8 +547,10 @@ def db_write_interval_by_table(config: Config) -> dict[int, float]:
     return schedule
 
 
-def serve(child: ChildProcessContext) -> int:
+def serve(process_context: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
-    install_statement_counters(child.tables.process_table.counters(child.process_row))
+    install_statement_counters(
+        process_context.tables.process_table.counters(process_context.process_row)
+    )
     use_batch_scheduling()
-    return StorageProcess(child).serve()
+    return StorageProcess(process_context).serve()

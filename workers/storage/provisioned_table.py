@@ -68,8 +68,10 @@ class TableScanResult(NamedTuple):
     def add_page(self, page: ScannedRowRange) -> None:
         """Add the record ids and checksums of one scanned range of rows to this result."""
         self.record_ids.update(page.record_ids)
-        for number, checksum in zip(page.record_ids, page.checksums, strict=True):
-            self.checksums[number] = combine_checksums(self.checksums.get(number, 0), checksum)
+        for record_id, checksum in zip(page.record_ids, page.checksums, strict=True):
+            self.checksums[record_id] = combine_checksums(
+                self.checksums.get(record_id, 0), checksum
+            )
 
 
 class ProvisionedTable:
@@ -82,11 +84,11 @@ class ProvisionedTable:
         inspector = inspect(connection)
         columns = [_canonical_column_name(item["name"]) for item in inspector.get_columns(name)]
         identity = list(inspector.get_pk_constraint(name)["constrained_columns"])
-        unique = [
+        unique_keys = [
             [_canonical_column_name(column) for column in item["column_names"] if column]
             for item in inspector.get_unique_constraints(name)
         ]
-        key = RECORD_KEY_COLUMNS.get(name) or next(iter(unique), None) or identity
+        key = RECORD_KEY_COLUMNS.get(name) or next(iter(unique_keys), None) or identity
         if name == "address" and "ip_addr" in columns:  # Kamailio's table
             key = ("ip_addr", "grp", "mask", "port")
         if not key or not set(key) <= set(columns) or not identity:
@@ -109,7 +111,7 @@ class ProvisionedTable:
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
         """Return a row's key values, which identify it on every node for replication."""
-        return [str(values[at]) for at in self._key_column_indexes]
+        return [str(values[index]) for index in self._key_column_indexes]
 
     def scan_for_changed_records(
         self,
@@ -126,18 +128,18 @@ class ProvisionedTable:
         `ids_to_recheck` are always included.
         """
         pages: dict[int, ScannedRowRange] = {}
-        found = TableScanResult(set(ids_to_recheck), {}, {})
+        result = TableScanResult(set(ids_to_recheck), {}, {})
         # skip decoding text, since most pages are unchanged
         if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection
             decode, driver.text_factory = driver.text_factory, bytes
             try:
-                self._scan_row_ranges(connection, previous_pages, pages, found)
+                self._scan_row_ranges(connection, previous_pages, pages, result)
             finally:
                 driver.text_factory = decode
         else:
-            self._scan_row_ranges(connection, previous_pages, pages, found)
-        return pages, found
+            self._scan_row_ranges(connection, previous_pages, pages, result)
+        return pages, result
 
     def _scan_row_ranges(
         self,
@@ -177,8 +179,8 @@ class ProvisionedTable:
         names = [self.record_key_of_row(value) for value in values]
         record_ids = [record_id_for_key(self.name, key) for key in names]
         keys.update(zip(record_ids, names, strict=True))
-        sums = [row_checksum(self.columns, value) for value in values]
-        return ScannedRowRange(content_hash, array("Q", record_ids), array("Q", sums))
+        checksums = [row_checksum(self.columns, value) for value in values]
+        return ScannedRowRange(content_hash, array("Q", record_ids), array("Q", checksums))
 
     def iter_rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
         """Iterate over all rows of the table."""
@@ -189,19 +191,23 @@ class ProvisionedTable:
 
     def _iter_raw_rows(self, connection: Connection) -> Iterator[Sequence[Any]]:
         """Yield all raw rows in primary key order, paged if the key is a single column."""
-        first = self._table.c[self.primary_key[0]]
+        key_column = self._table.c[self.primary_key[0]]
         if len(self.primary_key) > 1:
-            yield from connection.execute(self._select_rows.order_by(first)).all()
+            yield from connection.execute(self._select_rows.order_by(key_column)).all()
             return
-        rows = connection.execute(self._select_rows.order_by(first).limit(ROWS_PER_PAGE)).all()
-        following = (
-            self._select_rows.where(first > bindparam("after")).order_by(first).limit(ROWS_PER_PAGE)
+        rows = connection.execute(self._select_rows.order_by(key_column).limit(ROWS_PER_PAGE)).all()
+        next_page_query = (
+            self._select_rows.where(key_column > bindparam("after"))
+            .order_by(key_column)
+            .limit(ROWS_PER_PAGE)
         )
         while rows:
             yield from rows
             if len(rows) < ROWS_PER_PAGE:
                 return
-            rows = connection.execute(following, {"after": _decode_if_bytes(rows[-1][0])}).all()
+            rows = connection.execute(
+                next_page_query, {"after": _decode_if_bytes(rows[-1][0])}
+            ).all()
 
     def _split_primary_key_and_values(self, row: Sequence[Any]) -> ProvisionedRow:
         width = len(self.primary_key)
@@ -215,15 +221,15 @@ class ProvisionedTable:
         grouped by record ID.
         """
         record_ids = {record_id_for_key(self.name, key) for key in keys}
-        first = self._table.c[self.key_columns[0]]
-        query = self._select_rows.where(first.in_(sorted({key[0] for key in keys})))
-        found: dict[int, list[ProvisionedRow]] = defaultdict(list)
+        key_column = self._table.c[self.key_columns[0]]
+        query = self._select_rows.where(key_column.in_(sorted({key[0] for key in keys})))
+        rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
         for row in map(self._split_primary_key_and_values, connection.execute(query)):
             if (
-                number := record_id_for_key(self.name, self.record_key_of_row(row.values))
+                record_id := record_id_for_key(self.name, self.record_key_of_row(row.values))
             ) in record_ids:
-                found[number].append(row)
-        return found
+                rows_by_record_id[record_id].append(row)
+        return rows_by_record_id
 
     def record_checksum(self, rows: Sequence[ProvisionedRow]) -> int:
         """Return the checksum of a record's rows, or 0 if it has none."""
@@ -239,12 +245,14 @@ class ProvisionedTable:
         records: Sequence[tuple[Sequence[ProvisionedRow], Sequence[Sequence[Any]]]],
     ) -> None:
         """Replace local rows with a peer's rows, ignoring columns that this table lacks."""
-        shared = [(at, name) for at, name in enumerate(columns) if name in self.columns]
-        old: list[dict[str, Any]] = []
+        common_columns = [
+            (index, name) for index, name in enumerate(columns) if name in self.columns
+        ]
+        old_rows: list[dict[str, Any]] = []
         changed: list[dict[str, Any]] = []
-        new: list[dict[str, Any]] = []
+        new_rows: list[dict[str, Any]] = []
         for local_rows, peer_rows in records:
-            inserts = [{name: row[at] for at, name in shared} for row in peer_rows]
+            inserts = [{name: row[index] for index, name in common_columns} for row in peer_rows]
             names = [
                 {
                     KEY_PARAM_PREFIX + name: value
@@ -253,14 +261,14 @@ class ProvisionedTable:
                 for item in local_rows
             ]
             changed += [name | row for name, row in zip(names, inserts, strict=False)]
-            old += names[len(inserts) :]
-            new += inserts[len(names) :]
-        if old:  # delete first, to free unique values
-            connection.execute(delete_from(self._table).where(self._row_match_condition), old)
+            old_rows += names[len(inserts) :]
+            new_rows += inserts[len(names) :]
+        if old_rows:  # delete first, to free unique values
+            connection.execute(delete_from(self._table).where(self._row_match_condition), old_rows)
         if changed:
             connection.execute(update(self._table).where(self._row_match_condition), changed)
-        if new:
-            connection.execute(insert(self._table), new)
+        if new_rows:
+            connection.execute(insert(self._table), new_rows)
 
 
 def _canonical_column_name(name: str) -> str:

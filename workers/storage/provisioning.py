@@ -59,10 +59,14 @@ class ProvisioningReplicator:
     """
 
     def __init__(
-        self, child: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int
+        self, process_context: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int
     ) -> None:
-        config = child.config
-        self._process_context, self._cache_invalidator, self._wake_fd = child, readers, wake_fd
+        config = process_context.config
+        self._process_context, self._cache_invalidator, self._wake_fd = (
+            process_context,
+            readers,
+            wake_fd,
+        )
         self._peer_message_queue: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeysByTable] = (
             queue.SimpleQueue()
@@ -71,7 +75,7 @@ class ProvisioningReplicator:
         self._sync_thread: ProvisioningSyncThread | None = None
         if tables:
             self._sync_thread = ProvisioningSyncThread(
-                child, tables, self._peer_message_queue, self._post_to_main_loop
+                process_context, tables, self._peer_message_queue, self._post_to_main_loop
             )
             threading.Thread(target=self._sync_thread.run, daemon=True).start()
 
@@ -99,11 +103,11 @@ class ProvisioningReplicator:
         depend on them to be refreshed.
         """
         while not self._thread_output_queue.empty():
-            done = self._thread_output_queue.get()
-            if isinstance(done, dict):
-                self._cache_invalidator.on_rows_changed(done)
+            output = self._thread_output_queue.get()
+            if isinstance(output, dict):
+                self._cache_invalidator.on_rows_changed(output)
             else:
-                node, message = done
+                node, message = output
                 data = node.to_bytes(2, "little") + message
                 send_internal_message(
                     self._process_context,
@@ -118,16 +122,19 @@ class ProvisioningSyncThread:
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         tables: tuple[str, ...],
         inbound: queue.SimpleQueue[tuple[int, bytes]],
         post_to_loop: Any,
     ) -> None:
-        self._log = child.log
+        self._log = process_context.log
         self._peer_message_queue, self._post_to_main_loop = inbound, post_to_loop
-        self._urls = cycle(child.config.storage.sql_urls)
+        self._urls = cycle(process_context.config.storage.sql_urls)
         self._sync_state_factory = partial(
-            ProvisioningSyncState, node_id=child.config.node.id, tables=tables, log=child.log
+            ProvisioningSyncState,
+            node_id=process_context.config.node.id,
+            tables=tables,
+            log=process_context.log,
         )
         self._sync_state = self._sync_state_factory(next(self._urls))
         self._table_names_hash = table_names_hash(tables)
@@ -195,10 +202,10 @@ class ProvisioningSyncThread:
 
     def _pause(self, seconds: float) -> None:
         """Pause without using the database, discarding messages, which peers will resend."""
-        until = time.monotonic() + seconds
-        while (left := until - time.monotonic()) > 0:
+        deadline = time.monotonic() + seconds
+        while (remaining_s := deadline - time.monotonic()) > 0:
             with suppress(queue.Empty):
-                self._peer_message_queue.get(timeout=left)
+                self._peer_message_queue.get(timeout=remaining_s)
 
     def _run_iteration(self) -> None:
         now = time.monotonic()
@@ -210,9 +217,9 @@ class ProvisioningSyncThread:
             if self._sync_state.tables.keys() - readable:  # `sipherd db create` has added a table
                 self._sync_backoff_by_peer.clear()
                 self._has_caught_up_with_peer = False
-            took = time.monotonic() - now
+            scan_duration_s = time.monotonic() - now
             self._next_table_scan_at = now + max(
-                MIN_TABLE_SCAN_INTERVAL_S, SCAN_INTERVAL_TO_DURATION_RATIO * took
+                MIN_TABLE_SCAN_INTERVAL_S, SCAN_INTERVAL_TO_DURATION_RATIO * scan_duration_s
             )
         if now >= self._next_data_hash_broadcast_at:
             self._next_data_hash_broadcast_at = now + DATA_HASH_BROADCAST_INTERVAL_S
@@ -224,17 +231,17 @@ class ProvisioningSyncThread:
                     ),
                 )
             )
-        wait = min(self._next_table_scan_at, self._next_data_hash_broadcast_at) - time.monotonic()
+        wait_s = min(self._next_table_scan_at, self._next_data_hash_broadcast_at) - time.monotonic()
         with suppress(queue.Empty):
-            self._on_message(*self._peer_message_queue.get(timeout=max(wait, 0.0)))
+            self._on_message(*self._peer_message_queue.get(timeout=max(wait_s, 0.0)))
 
     def _on_message(self, node: int, message: bytes) -> None:
         try:
-            kind, mark, content = decode(message)
+            kind, table_names_hash, content = decode(message)
         except ValueError as error:
             self._log.debug("invalid table replication message", node=node, reason=error)
             return
-        if mark != self._table_names_hash:
+        if table_names_hash != self._table_names_hash:
             if node not in self._peers_with_different_table_list:
                 self._peers_with_different_table_list.add(node)
                 self._log.error("node replicates different tables", node=node)
@@ -260,29 +267,29 @@ class ProvisioningSyncThread:
 
         A peer that recently had nothing new is skipped.
         """
-        now, roots = (
+        now, root_hashes = (
             time.monotonic(),
             (self._data_hash_by_peer[node], self._sync_state.record_index.root_hash),
         )
-        if roots[0] == roots[1]:
+        if root_hashes[0] == root_hashes[1]:
             self._sync_state.clear_record_errors()
             self._has_caught_up_with_peer, self._last_error = True, ""
         if (
-            roots[0] == roots[1]
+            root_hashes[0] == root_hashes[1]
             or now < self._sync_requested_at_by_peer.get(node, 0.0) + PEER_SYNC_RESPONSE_TIMEOUT_S
         ):
             return
         if (
-            self._sync_backoff_by_peer.get(node, ())[:2] != roots
+            self._sync_backoff_by_peer.get(node, ())[:2] != root_hashes
             or now >= self._sync_backoff_by_peer[node][2]
         ):
             self._send_sync_request(node, 0)
 
     def _send_sync_request(self, node: int, first_bucket: int) -> None:
         self._sync_requested_at_by_peer[node] = time.monotonic()
-        sums: array[int] = self._sync_state.record_index.bucket_checksums
+        checksums: array[int] = self._sync_state.record_index.bucket_checksums
         self._post_to_main_loop(
-            (node, encode_sync_request(self._table_names_hash, first_bucket, sums))
+            (node, encode_sync_request(self._table_names_hash, first_bucket, checksums))
         )
 
     def _on_sync_response(self, node: int, response: RowSyncResponse) -> None:
@@ -295,11 +302,11 @@ class ProvisioningSyncThread:
             return
         self._has_caught_up_with_peer, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
-        until = time.monotonic() + UNCHANGED_PEER_SYNC_BACKOFF_S
+        backoff_until = time.monotonic() + UNCHANGED_PEER_SYNC_BACKOFF_S
         self._sync_backoff_by_peer[node] = (
             self._data_hash_by_peer.get(node, 0),
             self._sync_state.record_index.root_hash,
-            until,
+            backoff_until,
         )
         if changes:
             self._next_data_hash_broadcast_at = 0.0

@@ -93,11 +93,13 @@ class ProvisioningSyncState:
 
     def load_replication_state(self, now_ms: int) -> None:
         """Load the stored replication state from the database."""
-        self.writable_database.run_in_transaction(lambda found: _prepare_state_table(found, now_ms))
-        after: int | None = -1
-        while after is not None:
-            after = self.read_only_database.run_in_transaction(
-                partial(self._load_replication_state_batch, after_id=after)
+        self.writable_database.run_in_transaction(
+            lambda connection: _prepare_state_table(connection, now_ms)
+        )
+        last_id: int | None = -1
+        while last_id is not None:
+            last_id = self.read_only_database.run_in_transaction(
+                partial(self._load_replication_state_batch, after_id=last_id)
             )
         self._never_scanned_tables = {
             name for name, states in self.record_index.tables.items() if not states
@@ -117,9 +119,9 @@ class ProvisioningSyncState:
             .limit(10 * ROWS_PER_PAGE)
         )
         rows = connection.execute(query).all()
-        for number, table, *state in rows:
+        for record_id, table, *state in rows:
             if table in self.record_index.tables:
-                self.record_index.set_record_state(table, number, ProvisionedRecordState(*state))
+                self.record_index.set_record_state(table, record_id, ProvisionedRecordState(*state))
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
     def _store_record_replication_states(
@@ -176,32 +178,37 @@ class ProvisioningSyncState:
 
     def _tables_may_have_changed(self, connection: Connection) -> bool:
         """Return True if any table may have changed. This runs every second and must be cheap."""
-        traces = _read_database_write_marker(connection, list(self.record_index.tables))
-        is_touched = bool(traces != self._last_database_write_marker)
-        self._last_database_write_marker = traces
-        return is_touched
+        marker = _read_database_write_marker(connection, list(self.record_index.tables))
+        has_changed = bool(marker != self._last_database_write_marker)
+        self._last_database_write_marker = marker
+        return has_changed
 
     def _scan_table(self, name: str, now_ms: int) -> None:
-        former, numbers = (
+        previous_pages, ids_to_recheck = (
             self._scanned_row_ranges_by_table.pop(name, {}),
             self._record_ids_to_recheck.pop(name, set()),
         )
-        if not former:
-            numbers.update(self.record_index.tables[name])
-        self.tables[name], (pages, seen) = self.read_only_database.run_in_transaction(
+        if not previous_pages:
+            ids_to_recheck.update(self.record_index.tables[name])
+        self.tables[name], (pages, scan_result) = self.read_only_database.run_in_transaction(
             partial(
-                _scan_table_for_changes, name=name, previous_pages=former, ids_to_recheck=numbers
+                _scan_table_for_changes,
+                name=name,
+                previous_pages=previous_pages,
+                ids_to_recheck=ids_to_recheck,
             )
         )
-        changed = self.record_index.changed_record_ids(name, seen.record_ids, seen.checksums)
-        gone = {number for number in changed if number not in seen.checksums}
+        changed = self.record_index.changed_record_ids(
+            name, scan_result.record_ids, scan_result.checksums
+        )
+        deleted_ids = {record_id for record_id in changed if record_id not in scan_result.checksums}
         if self._is_deletion_deferred(
-            name, len(gone), sum(len(page.record_ids) for page in pages.values()), now_ms
+            name, len(deleted_ids), sum(len(page.record_ids) for page in pages.values()), now_ms
         ):
-            self._record_ids_to_recheck[name] = gone
-            changed = [number for number in changed if number in seen.checksums]
+            self._record_ids_to_recheck[name] = deleted_ids
+            changed = [record_id for record_id in changed if record_id in scan_result.checksums]
         for chunk in split_into_write_chunks(changed):
-            keys = self._update_record_replication_states(name, chunk, seen, now_ms)
+            keys = self._update_record_replication_states(name, chunk, scan_result, now_ms)
             self._unreported_changes.setdefault(name, []).extend(keys)
         self._never_scanned_tables.discard(name)
         # stored last, so that a failed scan is repeated
@@ -248,29 +255,29 @@ class ProvisioningSyncState:
             _replication_state_columns.here,
         )
         stored_states = {
-            number: (orjson.loads(key), ProvisionedRecordState(*state))
-            for number, key, *state in self.read_only_database.fetch_rows(
+            record_id: (orjson.loads(key), ProvisionedRecordState(*state))
+            for record_id, key, *state in self.read_only_database.fetch_rows(
                 query.where(_replication_state_columns.id.in_(record_ids))
             )
         }
         keys: RecordKeys = []
-        written: list[tuple[list[str], int, int]] = []
+        changed_records: list[tuple[list[str], int, int]] = []
         restored: dict[int, ProvisionedRecordState] = {}
-        for number in record_ids:
-            key, state = stored_states.get(number, ([], STATE_OF_UNKNOWN_RECORD))
-            key, here = (
-                scan_result.keys_by_record_id.get(number, key),
-                scan_result.checksums.get(number, 0),
+        for record_id in record_ids:
+            key, state = stored_states.get(record_id, ([], STATE_OF_UNKNOWN_RECORD))
+            key, local_checksum = (
+                scan_result.keys_by_record_id.get(record_id, key),
+                scan_result.checksums.get(record_id, 0),
             )
             keys.append(key)
-            if key and here != state.local_database_checksum:
-                written.append((key, number, here))
+            if key and local_checksum != state.local_database_checksum:
+                changed_records.append((key, record_id, local_checksum))
             else:
-                restored[number] = state
-        if written:
-            self._record_local_changes(table, written, now_ms)
-        for number, state in restored.items():
-            self.record_index.set_record_state(table, number, state)
+                restored[record_id] = state
+        if changed_records:
+            self._record_local_changes(table, changed_records, now_ms)
+        for record_id, state in restored.items():
+            self.record_index.set_record_state(table, record_id, state)
         return keys
 
     def _record_local_changes(
@@ -279,10 +286,10 @@ class ProvisioningSyncState:
         """Assign new versions to records that were changed locally, and store them."""
         states = self.record_index.tables[table]
         new_states = []
-        for key, number, checksum in changed_records:
+        for key, record_id, checksum in changed_records:
             version = initial_record_version(self.node_id)
             if table not in self._never_scanned_tables:
-                previous = states.get(number)
+                previous = states.get(record_id)
                 version = next_record_version(
                     now_ms, self.node_id, previous.version if previous else 0
                 )
@@ -290,8 +297,8 @@ class ProvisioningSyncState:
         self.writable_database.run_in_transaction(
             lambda connection: self._store_record_replication_states(connection, new_states)
         )
-        for (_, number, _), (_, _, state) in zip(changed_records, new_states, strict=True):
-            self.record_index.set_record_state(table, number, state)
+        for (_, record_id, _), (_, _, state) in zip(changed_records, new_states, strict=True):
+            self.record_index.set_record_state(table, record_id, state)
 
     # -- Synchronization with peers ----------------------------------------------------------------
 
@@ -308,18 +315,23 @@ class ProvisioningSyncState:
         records: list[ProvisionedRecord] = []
         size = 0
         # records in an average bucket
-        full = 1 + sum(map(len, self.record_index.tables.values())) // SYNC_BUCKET_COUNT
-        at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
+        records_per_bucket = (
+            1 + sum(map(len, self.record_index.tables.values())) // SYNC_BUCKET_COUNT
+        )
+        buckets_per_query = min(
+            max(RECORDS_PER_QUERY // records_per_bucket, 1), RECORDS_PER_QUERY // 2
+        )
         for chunk in split_into_write_chunks(
-            list(self.record_index.differing_buckets(peer_checksums, first_bucket)), at_once
+            list(self.record_index.differing_buckets(peer_checksums, first_bucket)),
+            buckets_per_query,
         ):
-            found = self.read_only_database.run_in_transaction(
+            bucket_records = self.read_only_database.run_in_transaction(
                 partial(self._read_records_in_hash_buckets, buckets=chunk)
             )
-            for bucket in sorted(found):
+            for bucket in sorted(bucket_records):
                 if size >= SYNC_RESPONSE_TARGET_BYTES:
                     return self._make_sync_response(records, bucket)
-                for record in found[bucket]:
+                for record in bucket_records[bucket]:
                     if (length := encoded_record_size(record)) > MAX_RECORD_BYTES:
                         reason = f"the rows of {record.key} are too large to replicate"
                         self._log_not_replicated(
@@ -344,24 +356,24 @@ class ProvisioningSyncState:
 
         Records that have changed since the last scan are skipped.
         """
-        inside = or_(
+        in_buckets = or_(
             *(_replication_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets)
         )
         query = select(
             _replication_state_columns.table_name, _replication_state_columns.row_key
-        ).where(inside)
+        ).where(in_buckets)
         keys: dict[str, RecordKeys] = defaultdict(list)
         for name, key in connection.execute(query):
             if name in self.tables:
                 keys[name].append(orjson.loads(key))
-        found: dict[int, list[ProvisionedRecord]] = defaultdict(list)
+        records_by_bucket: dict[int, list[ProvisionedRecord]] = defaultdict(list)
         for name, table_keys in keys.items():
             table = self.tables[name]
             rows = table.fetch_records(connection, table_keys)
             for key in table_keys:
-                number = record_id_for_key(name, key)
-                state = self.record_index.tables[name].get(number)
-                record_rows = rows.get(number, [])
+                record_id = record_id_for_key(name, key)
+                state = self.record_index.tables[name].get(record_id)
+                record_rows = rows.get(record_id, [])
                 if state is not None and state.local_database_checksum == table.record_checksum(
                     record_rows
                 ):
@@ -369,8 +381,8 @@ class ProvisioningSyncState:
                     record = ProvisionedRecord(
                         name, key, state.version, state.origin_node_checksum, values
                     )
-                    found[record_bucket_index(number)].append(record)
-        return found
+                    records_by_bucket[record_bucket_index(record_id)].append(record)
+        return records_by_bucket
 
     def apply_sync_response(self, response: RowSyncResponse) -> dict[str, RecordKeys]:
         """Write the provisioned records from a peer to the local database if they are newer.
@@ -379,9 +391,9 @@ class ProvisioningSyncState:
         """
         records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
-            number = record_id_for_key(record.table, record.key)
+            record_id = record_id_for_key(record.table, record.key)
             if record.table in self.tables and self.record_index.needs_update(
-                record.table, number, record.version, record.checksum
+                record.table, record_id, record.version, record.checksum
             ):
                 records_by_table[record.table].append(record)
         for name, records in records_by_table.items():
@@ -407,13 +419,13 @@ class ProvisioningSyncState:
                 )
             return
         for _, key, state in states:
-            number = record_id_for_key(table.name, key)
-            self.record_index.set_record_state(table.name, number, state)
-            self.errors.pop((table.name, number), None)
+            record_id = record_id_for_key(table.name, key)
+            self.record_index.set_record_state(table.name, record_id, state)
+            self.errors.pop((table.name, record_id), None)
             self._unreported_changes.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
-            self._record_ids_to_recheck.setdefault(table.name, set()).add(number)
+            self._record_ids_to_recheck.setdefault(table.name, set()).add(record_id)
             self._last_database_write_marker = None
 
     def _write_records(
@@ -426,35 +438,35 @@ class ProvisioningSyncState:
         keys = [record.key for record in records]
         local_rows = table.fetch_records(connection, keys)
         pairs: list[tuple[list[ProvisionedRow], list[list[Any]]]] = []
-        taken = []
+        accepted = []
         for record in records:
-            number = record_id_for_key(table.name, record.key)
+            record_id = record_id_for_key(table.name, record.key)
             rows, state = (
-                local_rows.get(number, []),
-                self.record_index.tables[table.name].get(number),
+                local_rows.get(record_id, []),
+                self.record_index.tables[table.name].get(record_id),
             )
             # otherwise it was just changed locally
             if table.record_checksum(rows) == (state.local_database_checksum if state else 0):
                 pairs.append((rows, record.rows))
-                taken.append(record)
+                accepted.append(record)
         table.replace_records(connection, columns, pairs)
         # Read the rows back, because the database may truncate text or run triggers.
         stored = table.fetch_records(connection, keys)
-        notes = []
-        for record in taken:
-            sum_here = table.record_checksum(
+        new_states = []
+        for record in accepted:
+            local_checksum = table.record_checksum(
                 stored.get(record_id_for_key(table.name, record.key), [])
             )
-            notes.append(
+            new_states.append(
                 (
                     table.name,
                     record.key,
-                    ProvisionedRecordState(record.version, record.checksum, sum_here),
+                    ProvisionedRecordState(record.version, record.checksum, local_checksum),
                 )
             )
-        if notes:
-            self._store_record_replication_states(connection, notes)
-        return notes
+        if new_states:
+            self._store_record_replication_states(connection, new_states)
+        return new_states
 
     def _log_not_replicated(self, table: str, record_id: int, reason: object) -> None:
         """Log a table or record that cannot be replicated, once only."""
@@ -496,12 +508,16 @@ def _read_database_write_marker(connection: Connection, tables: list[str]) -> An
         return rows if not any(row.is_new for row in rows) else time.monotonic()
     if dialect_family(connection.dialect) == "postgresql":
         existing = inspect(connection).get_table_names()
-        sums = [
+        checksum_queries = [
             f"SELECT '{name}', sum(hashtextextended(row::text, 0)) FROM \"{name}\" AS row"
             for name in tables
             if name in existing
         ]
-        return connection.exec_driver_sql(" UNION ALL ".join(sums)).all() if sums else []
+        return (
+            connection.exec_driver_sql(" UNION ALL ".join(checksum_queries)).all()
+            if checksum_queries
+            else []
+        )
     names = ", ".join(f"`{name}`" for name in tables)
     return connection.exec_driver_sql(f"CHECKSUM TABLE {names}").all()
 
@@ -510,9 +526,9 @@ def _prepare_state_table(connection: Connection, now_ms: int) -> None:
     """Create the replication state table if it is missing, and purge old deletions."""
     if not inspect(connection).has_table(_replication_state_table.name):
         _replication_state_table.create(connection)
-    forgotten = max(now_ms - TOMBSTONE_LIFETIME_MS, 0) << NODE_BITS
+    purge_version = max(now_ms - TOMBSTONE_LIFETIME_MS, 0) << NODE_BITS
     connection.execute(
         delete(_replication_state_table).where(
-            _replication_state_columns.told == 0, _replication_state_columns.version < forgotten
+            _replication_state_columns.told == 0, _replication_state_columns.version < purge_version
         )
     )

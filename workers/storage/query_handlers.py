@@ -77,8 +77,8 @@ def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement
 
     It uses LIKE, because applying a function to the column would keep MySQL from using its index.
     """
-    exact = re.sub(r"([%_/])", r"/\1", name)
-    return or_(CaseInsensitiveLike(column, exact), CaseInsensitiveLike(column, exact + "."))
+    escaped = re.sub(r"([%_/])", r"/\1", name)
+    return or_(CaseInsensitiveLike(column, escaped), CaseInsensitiveLike(column, escaped + "."))
 
 
 def _decode_field(field: bytes | None) -> str:
@@ -108,11 +108,11 @@ def _select_subscriber(fields: FieldValues) -> Executable:
 
 def _select_subscribers_by_name(names: Sequence[str], domain: bytes | None) -> Executable:
     """Build a query for several subscribers of one domain. None matches any domain."""
-    chosen = SELECT_SUBSCRIBERS.where(_subscriber_columns.username.in_(names))
+    query = SELECT_SUBSCRIBERS.where(_subscriber_columns.username.in_(names))
     return (
-        chosen
+        query
         if domain is None
-        else chosen.where(domain_sql_condition(_subscriber_columns.domain, _decode_field(domain)))
+        else query.where(domain_sql_condition(_subscriber_columns.domain, _decode_field(domain)))
     )
 
 
@@ -123,15 +123,15 @@ def _select_from_uri_table(fields: FieldValues) -> Executable:
 
 
 def _select_aliases(fields: FieldValues) -> Executable:
-    chosen = select(
+    query = select(
         _alias_columns.alias_username,
         _alias_columns.alias_domain,
         _alias_columns.username,
         _alias_columns.domain,
     )
     if not fields:
-        return chosen
-    return chosen.where(
+        return query
+    return query.where(
         *_user_conditions(_alias_columns.alias_username, _alias_columns.alias_domain, fields)
     )
 
@@ -197,8 +197,11 @@ class StorageQueryHandler:
 
     def handle_query(self, storage_query: StorageQuery) -> None:
         """Run one built-in query and send its result to the worker."""
-        needs, query = BUILTIN_QUERIES[storage_query.kind]
-        if 0 < len(storage_query.fields) < max(needs, 2) or len(storage_query.fields) < needs:
+        min_fields, query = BUILTIN_QUERIES[storage_query.kind]
+        if (
+            0 < len(storage_query.fields) < max(min_fields, 2)
+            or len(storage_query.fields) < min_fields
+        ):
             self.send_result(storage_query, QueryStatus.FAILED, [])
             return
         try:
@@ -259,12 +262,12 @@ class StorageQueryHandler:
             rows = self.database_set.fetch_rows(_select_subscribers_by_name(names, domain))
         except (SqlStatementRejected, DatabaseUnavailable):
             return False
-        found: dict[bytes | None, list[FieldValues]] = defaultdict(list)
+        rows_by_username: dict[bytes | None, list[FieldValues]] = defaultdict(list)
         for row in rows:
             fields = row_to_fields(row)
-            found[fields[0]].append(fields)
+            rows_by_username[fields[0]].append(fields)
         for query in queries:  # usernames are case-sensitive, see StorageQuery.encode
-            self.send_result(query, QueryStatus.ANSWERED, found.get(query.fields[0], []))
+            self.send_result(query, QueryStatus.ANSWERED, rows_by_username.get(query.fields[0], []))
         return True
 
     def send_result(self, query: StorageQuery, status: int, rows: list[FieldValues]) -> None:
@@ -289,14 +292,14 @@ def row_to_fields(row: Any) -> FieldValues:
     workers expect are included.
     """
     columns = row._mapping
-    for sign, result_kind, convert in (
+    for marker_column, result_kind, convert in (
         ("ha1", SUBSCRIBER_COLUMNS, convert_subscriber),
         ("dpid", DIALPLAN, convert_dialplan),
         ("grp", ADDRESS_COLUMNS, convert_address),
         ("attrs", DOMAIN_COLUMNS, dict),
         ("last_modified", DOMAIN_COLUMNS, dict),  # Kamailio's `domain` has no `attrs`
     ):
-        if sign in columns:
+        if marker_column in columns:
             converted = convert(columns)
             return [column_to_field(converted.get(name)) for name in result_kind]
     return [column_to_field(item) for item in row]

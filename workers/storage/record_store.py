@@ -137,15 +137,15 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
         if not self.is_available():
             raise DatabaseUnavailable(self.last_error)
         while True:
-            was_connected, began = self._is_connected, time.monotonic()
+            was_connected, started_at = self._is_connected, time.monotonic()
             try:
                 if not was_connected:
                     self._connect()
                 result = operation(*values)
-                self._count_query(time.monotonic() - began)
+                self._count_query(time.monotonic() - started_at)
             except self.unavailable_exceptions as error:
                 self.last_error = store_error_text(error)
-                if was_connected and time.monotonic() < began + CONNECT_TIMEOUT_S:
+                if was_connected and time.monotonic() < started_at + CONNECT_TIMEOUT_S:
                     self.drop_connection()
                     continue
                 self.on_failure(operation == self.compare_and_set)
@@ -182,10 +182,10 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
 def store_class_for_url(url: str) -> type[KeyValueLocationStore] | None:
     """Return the `KeyValueLocationStore` class for a key-value URL, or None for an SQL URL."""
-    product = backend_for_url(url)
-    if product is None:
+    backend = backend_for_url(url)
+    if backend is None:
         return None
-    kind: type[KeyValueLocationStore] = import_module(product.module).Store
+    kind: type[KeyValueLocationStore] = import_module(backend.module).Store
     return kind
 
 

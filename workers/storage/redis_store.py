@@ -97,11 +97,14 @@ class Store(KeyValueLocationStore):
         """
         keys: list[Any] = [CHANGE_STREAM_KEY]
         values: list[Any] = [MAX_CHANGE_STREAM_ENTRIES]
-        for aor, before, (version, text, ends_at) in changes:
+        for aor, expected_version, (version, text, expires_at) in changes:
             keys.append(LOCATION_KEY_PREFIX + aor)
-            values += (aor, before, version, ends_at, text)
-        found = self._compare_and_set_script(keys, values)
-        return {changes[at].aor: text for at, text in zip(found[::2], found[1::2], strict=True)}
+            values += (aor, expected_version, version, expires_at, text)
+        conflicts = self._compare_and_set_script(keys, values)
+        return {
+            changes[index].aor: text
+            for index, text in zip(conflicts[::2], conflicts[1::2], strict=True)
+        }
 
     def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         """Return each AoR's document, or b"" if its key is missing or not a string."""
@@ -111,17 +114,17 @@ class Store(KeyValueLocationStore):
 
     def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
         """Return the next batch of AoRs and the next cursor, using SCAN."""
-        after, keys = self._client.scan(
+        next_cursor, keys = self._client.scan(
             int(cursor or 0), match=LOCATION_KEY_PREFIX + b"*", count=ENTRIES_PER_REDIS_REQUEST
         )
-        return [key.removeprefix(LOCATION_KEY_PREFIX) for key in keys], str(after) if int(
-            after
+        return [key.removeprefix(LOCATION_KEY_PREFIX) for key in keys], str(next_cursor) if int(
+            next_cursor
         ) else ""
 
     def change_feed_end_position(self) -> str:
         """Return the id of the last entry in the change stream."""
-        last = self._client.xrevrange(CHANGE_STREAM_KEY, count=1)
-        return last[0][0].decode() if last else STREAM_START_ID
+        last_entries = self._client.xrevrange(CHANGE_STREAM_KEY, count=1)
+        return last_entries[0][0].decode() if last_entries else STREAM_START_ID
 
     def last_write_time(self) -> int:
         """Return the time of the last registration write in Redis, in Unix ms; 0 if there was none.
@@ -137,18 +140,18 @@ class Store(KeyValueLocationStore):
         If the entry at that position has been trimmed from the stream, later ones may be lost too,
         so the batch is marked as incomplete.
         """
-        found = self._client.xrange(
+        entries = self._client.xrange(
             CHANGE_STREAM_KEY, min=feed_position, count=ENTRIES_PER_REDIS_REQUEST + 1
         )
-        has_all = feed_position == STREAM_START_ID or bool(
-            found and found[0][0].decode() == feed_position
+        is_complete = feed_position == STREAM_START_ID or bool(
+            entries and entries[0][0].decode() == feed_position
         )
         versions: dict[bytes, bytes] = {}
-        for number, fields in found:
-            if number.decode() != feed_position:
+        for entry_id, fields in entries:
+            if entry_id.decode() != feed_position:
                 versions.update(fields)
         return ChangeFeedBatch(
-            versions, found[-1][0].decode() if found else STREAM_START_ID, has_all
+            versions, entries[-1][0].decode() if entries else STREAM_START_ID, is_complete
         )
 
     @classmethod
@@ -182,13 +185,13 @@ def _master_run_id(client: Any) -> str:
 
 def find_unsafe_redis_settings(info: dict[str, Any]) -> list[str]:
     """Return a message for each setting in the INFO output that is unsafe for registrations."""
-    found = []
+    messages = []
     policy = str(info.get("maxmemory_policy", NOEVICTION_MEMORY_POLICY))
     if policy != NOEVICTION_MEMORY_POLICY:
-        found.append(
+        messages.append(
             f"maxmemory-policy is {policy}, which can evict registrations: "
             f"it must be {NOEVICTION_MEMORY_POLICY}"
         )
     if info.get("cluster_enabled"):
-        found.append("Redis Cluster is not supported: use a primary with replicas")
-    return found
+        messages.append("Redis Cluster is not supported: use a primary with replicas")
+    return messages

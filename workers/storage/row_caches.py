@@ -37,21 +37,28 @@ ChangedKeysByTable = Mapping[str, list[list[str]]]
 class RowCacheInvalidator:
     """Refreshes this node's caches of provisioned tables after their rows change."""
 
-    def __init__(self, child: ChildProcessContext, gateway_loader: GatewayTableLoader) -> None:
-        self._process_context, self._gateway_loader = child, gateway_loader
+    def __init__(
+        self, process_context: ChildProcessContext, gateway_loader: GatewayTableLoader
+    ) -> None:
+        self._process_context, self._gateway_loader = process_context, gateway_loader
 
     def on_rows_changed(self, changes: ChangedKeysByTable) -> None:
         """Reload or invalidate this node's cached copies of the database rows that have changed."""
         for name in SHARED_LIST_ID_BY_TABLE.keys() & changes.keys():
             # any active worker will do
             worker = self._process_context.tables.shards.owning_worker(0)
-            number = bytes((SHARED_LIST_ID_BY_TABLE[name],))
+            list_id = bytes((SHARED_LIST_ID_BY_TABLE[name],))
             send_internal_message(
-                self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, number
+                self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, list_id
             )
         config = self._process_context.config
-        read = {config.media.table, *(gateway.table for gateway in config.gateways.values())}
-        if read & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
+        gateway_tables = {
+            config.media.table,
+            *(gateway.table for gateway in config.gateways.values()),
+        }
+        if gateway_tables & {
+            DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes
+        }:
             self._gateway_loader.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
@@ -61,13 +68,13 @@ class RowCacheInvalidator:
         if tables is None:
             return
         user_cache = get_subscriber_cache(self._process_context, tables)
-        are_usual = [
+        is_standard_key = [
             len(key) == KEY_COLUMN_COUNT_BY_TABLE[name]
             for name in KEY_COLUMN_COUNT_BY_TABLE
             for key in changes.get(name, ())
         ]
         # a non-standard key does not identify the user
-        if len(are_usual) > MAX_CHANGED_USERS_BEFORE_FULL_FLUSH or not all(are_usual):
+        if len(is_standard_key) > MAX_CHANGED_USERS_BEFORE_FULL_FLUSH or not all(is_standard_key):
             clear_subscriber_cache(self._process_context, user_cache)
             return
         for key in self._cache_keys(changes):

@@ -48,11 +48,11 @@ class BulkContactRefresher:
         Return False if a row did not have its expected version. The transaction must then not be
         committed.
         """
-        counted = 0
+        updated_count = 0
         for chunk in split_into_write_chunks(rows):
             values = [self._row_to_tuple(row) for row in chunk]
-            counted += connection.exec_driver_sql(self._sql, values).rowcount
-        return counted == self._expected_rowcount_per_update * len(rows)
+            updated_count += connection.exec_driver_sql(self._sql, values).rowcount
+        return updated_count == self._expected_rowcount_per_update * len(rows)
 
 
 def split_into_write_chunks(

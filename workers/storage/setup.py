@@ -69,9 +69,9 @@ def _create_password_trigger(connection: Connection) -> list[str]:
         _TRIGGER_EXISTS_SQL[kind].format(name=PASSWORD_TRIGGER_NAME)
     ).first():
         return []
-    have = {column["name"].lower() for column in inspect(connection).get_columns("subscriber")}
+    columns = {column["name"].lower() for column in inspect(connection).get_columns("subscriber")}
     # the trigger would make every password change fail
-    if missing := [name for name in NON_HA1_DIGEST_HASH_COLUMNS if name not in have]:
+    if missing := [name for name in NON_HA1_DIGEST_HASH_COLUMNS if name not in columns]:
         return [
             f"trigger {PASSWORD_TRIGGER_NAME} not created, because subscriber lacks {missing[0]}: "
             "`sipherd db upgrade` adds both"
@@ -95,34 +95,34 @@ def password_trigger_sql(dialect_name: str) -> str:
     """
     table = schema.subscriber.name
     if dialect_name == "sqlite":
-        emptied = ", ".join(
+        assignments = ", ".join(
             f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END"
             for name in NON_HA1_DIGEST_HASH_COLUMNS
         )
         return (
             f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} AFTER UPDATE OF "
             f"ha1 ON {table} WHEN NEW.ha1 <> OLD.ha1 "
-            f"BEGIN UPDATE {table} SET {emptied} WHERE id = NEW.id; END"
+            f"BEGIN UPDATE {table} SET {assignments} WHERE id = NEW.id; END"
         )
     if dialect_name == "postgresql":
-        emptied = " ".join(
+        assignments = " ".join(
             f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;"
             for name in NON_HA1_DIGEST_HASH_COLUMNS
         )
         return (
             f"CREATE OR REPLACE FUNCTION {PASSWORD_TRIGGER_NAME}() "
             "RETURNS trigger LANGUAGE plpgsql AS $$ "
-            f"BEGIN IF NEW.ha1 <> OLD.ha1 THEN {emptied} END IF; RETURN NEW; END $$; "
+            f"BEGIN IF NEW.ha1 <> OLD.ha1 THEN {assignments} END IF; RETURN NEW; END $$; "
             f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} BEFORE UPDATE ON {table} "
             f"FOR EACH ROW EXECUTE FUNCTION {PASSWORD_TRIGGER_NAME}()"
         )
-    emptied = ", ".join(
+    assignments = ", ".join(
         f"NEW.{name} = IF(NEW.ha1 <> OLD.ha1 AND NEW.{name} = OLD.{name}, '', NEW.{name})"
         for name in NON_HA1_DIGEST_HASH_COLUMNS
     )
     return (
         f"CREATE TRIGGER {PASSWORD_TRIGGER_NAME} BEFORE UPDATE "
-        f"ON {table} FOR EACH ROW SET {emptied}"
+        f"ON {table} FOR EACH ROW SET {assignments}"
     )
 
 
@@ -157,15 +157,15 @@ def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[
 
 def writable_urls(urls: Sequence[str]) -> Iterator[str]:
     """Yield the SQL URLs whose server accepts writes. Raise SipherdError if none does."""
-    skipped = 0
+    skipped_count = 0
     for url in urls:
         if run_in_db_transaction(
             url, lambda item: ["read-only"] if is_read_only_server(item) else []
         ):
-            skipped += 1
+            skipped_count += 1
         else:
             yield url
-    if urls and skipped == len(urls):
+    if urls and skipped_count == len(urls):
         raise SipherdError("every database in [storage] urls is read-only")
 
 
@@ -175,8 +175,8 @@ def check_database(url: str) -> list[str]:
         try:
             return kind.find_unsafe_server_settings(url)
         except kind.unavailable_exceptions as error:
-            words = store_sentence(error)
-            raise SipherdError(f"{redact_url(make_url(url))}: {words}.") from None
+            message = store_sentence(error)
+            raise SipherdError(f"{redact_url(make_url(url))}: {message}.") from None
     return run_in_db_transaction(url, _schema_problems)
 
 
@@ -222,17 +222,17 @@ def _chown_to_directory_owner(file: Path) -> None:
 
 def _create_missing_tables(connection: Connection) -> list[str]:
     kamailio = KamailioTables(connection)
-    made = [
+    missing_tables = [
         table
         for table in schema.METADATA.sorted_tables
         if table.name not in kamailio.existing_tables
         and not _is_reserved_for_kamailio(table, kamailio)
     ]
-    schema.METADATA.create_all(connection, tables=made, checkfirst=False)
-    for table in made:
+    schema.METADATA.create_all(connection, tables=missing_tables, checkfirst=False)
+    for table in missing_tables:
         if table in schema.TABLE_VERSIONS and not kamailio.is_kamailio_database:
             _set_table_schema_version(connection, table)
-    return [f"table {table.name} created" for table in made]
+    return [f"table {table.name} created" for table in missing_tables]
 
 
 def _is_reserved_for_kamailio(table: Table, kamailio: KamailioTables) -> bool:
@@ -258,21 +258,21 @@ def _managed_table_versions(connection: Connection) -> dict[Table, int]:
 
 
 def _upgrade_schema(connection: Connection) -> list[str]:
-    done = []
+    messages = []
     for table, missing in _missing_columns(connection):
         for column in missing:
             clause = str(CreateColumn(column).compile(dialect=connection.dialect))
             connection.exec_driver_sql(f"ALTER TABLE {table.name} ADD COLUMN {clause}")
-            done.append(f"column {table.name}.{column.name} added")
-    done += _update_table_schema_versions(connection)
+            messages.append(f"column {table.name}.{column.name} added")
+    messages += _update_table_schema_versions(connection)
     if schema.location not in _managed_table_versions(connection):
-        return done
+        return messages
     names = {index["name"] for index in inspect(connection).get_indexes(schema.location.name)}
     for index in schema.location.indexes:
         if index.name not in names:
             index.create(connection)
-            done.append(f"index {index.name} of location created")
-    return done
+            messages.append(f"index {index.name} of location created")
+    return messages
 
 
 def _update_table_schema_versions(connection: Connection) -> list[str]:
@@ -281,18 +281,21 @@ def _update_table_schema_versions(connection: Connection) -> list[str]:
     """
     if KamailioTables(connection).is_kamailio_database:
         return []
-    have, versions = (
+    existing_tables, versions = (
         set(inspect(connection).get_table_names()),
         _read_table_schema_versions(connection),
     )
     incompatible = {table.name for table, _ in _incompatible_columns(connection)}
-    done = []
-    for table, number in _managed_table_versions(connection).items():
-        least = schema.LEGACY_TABLE_VERSIONS.get(table, number)
-        if table.name in have - incompatible and versions.get(table.name, 0) < least:
+    messages = []
+    for table, version in _managed_table_versions(connection).items():
+        min_version = schema.LEGACY_TABLE_VERSIONS.get(table, version)
+        if (
+            table.name in existing_tables - incompatible
+            and versions.get(table.name, 0) < min_version
+        ):
             _set_table_schema_version(connection, table)
-            done.append(f"table {table.name} set to version {number}")
-    return done
+            messages.append(f"table {table.name} set to version {version}")
+    return messages
 
 
 def _read_table_schema_versions(connection: Connection) -> dict[str, int]:
@@ -301,11 +304,14 @@ def _read_table_schema_versions(connection: Connection) -> dict[str, int]:
 
 
 def _schema_problems(connection: Connection) -> list[str]:
-    have, own = set(inspect(connection).get_table_names()), _managed_table_versions(connection)
+    existing_tables, managed_versions = (
+        set(inspect(connection).get_table_names()),
+        _managed_table_versions(connection),
+    )
     faults = [
         f"table {table.name} is missing"
-        for table in own
-        if table.name not in have and not table.info.get("optional")
+        for table in managed_versions
+        if table.name not in existing_tables and not table.info.get("optional")
     ]
     for table, missing in _missing_columns(connection):
         faults += [
@@ -313,20 +319,20 @@ def _schema_problems(connection: Connection) -> list[str]:
             for column in missing
             if not column.info.get("optional")
         ]
-    faults += [words for _, words in _incompatible_columns(connection)]
-    if schema.version.name not in have:
+    faults += [problem for _, problem in _incompatible_columns(connection)]
+    if schema.version.name not in existing_tables:
         return [*faults, "table version is missing"]
     versions, kamailio = _read_table_schema_versions(connection), KamailioTables(connection)
-    for table, number in () if kamailio.is_kamailio_database else own.items():
-        fitting = {number, schema.LEGACY_TABLE_VERSIONS.get(table, number)}
-        if table.name in have and versions.get(table.name) not in fitting:
+    for table, version in () if kamailio.is_kamailio_database else managed_versions.items():
+        accepted_versions = {version, schema.LEGACY_TABLE_VERSIONS.get(table, version)}
+        if table.name in existing_tables and versions.get(table.name) not in accepted_versions:
             faults.append(
-                f"table {table.name} has version {versions.get(table.name)}, not {number}"
+                f"table {table.name} has version {versions.get(table.name)}, not {version}"
             )
-    if repairs := "\n    ".join(kamailio.sql_to_restore_original_schema(versions)):
+    if repair_sql := "\n    ".join(kamailio.sql_to_restore_original_schema(versions)):
         faults.append(
             "an earlier `sipherd db upgrade` has changed Kamailio's tables. These statements "
-            f"repair them:\n    {repairs}\nRun them before you start Kamailio"
+            f"repair them:\n    {repair_sql}\nRun them before you start Kamailio"
         )
     return faults
 
@@ -340,11 +346,13 @@ def describe_schema(url: str) -> list[str]:
     def operation(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
         if not kamailio.is_kamailio_database:
-            borrowed = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
+            kamailio_note = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
             is_empty = not any(
                 table.name in kamailio.existing_tables for table in schema.TABLE_VERSIONS
             )
-            return [] if is_empty else [f"OpenSIPS' schema{borrowed if kamailio.names else ''}"]
+            return (
+                [] if is_empty else [f"OpenSIPS' schema{kamailio_note if kamailio.names else ''}"]
+            )
         return ["Kamailio's schema, which sipherd does not alter"]
 
     return [] if store_class_for_url(url) else run_in_db_transaction(url, operation)
@@ -352,17 +360,19 @@ def describe_schema(url: str) -> list[str]:
 
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
     inspector = inspect(connection)
-    have = set(inspector.get_table_names())
-    versions = _read_table_schema_versions(connection) if schema.version.name in have else {}
-    found = []
+    existing_tables = set(inspector.get_table_names())
+    versions = (
+        _read_table_schema_versions(connection) if schema.version.name in existing_tables else {}
+    )
+    missing_columns = []
     for table in _managed_table_versions(connection):
-        is_former = versions.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
-        if table.name in have and not is_former:
+        is_legacy = versions.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
+        if table.name in existing_tables and not is_legacy:
             names = {column["name"].lower() for column in inspector.get_columns(table.name)}
             missing = [column for column in table.columns if column.name.lower() not in names]
             if missing:
-                found.append((table, missing))
-    return found
+                missing_columns.append((table, missing))
+    return missing_columns
 
 
 def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
@@ -370,38 +380,38 @@ def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
     if connection.dialect.name == "sqlite":
         return []
     inspector = inspect(connection)
-    have = set(inspector.get_table_names())
-    found = []
+    existing_tables = set(inspector.get_table_names())
+    incompatible = []
     for table in _managed_table_versions(connection):
-        columns = inspector.get_columns(table.name) if table.name in have else []
+        columns = inspector.get_columns(table.name) if table.name in existing_tables else []
         for name, kind in ((column["name"], column["type"]) for column in columns):
             if name in table.columns and (reason := _type_mismatch(kind, table.columns[name].type)):
-                found.append((table, f"column {table.name}.{name} {reason}"))
-    return found
+                incompatible.append((table, f"column {table.name}.{name} {reason}"))
+    return incompatible
 
 
 def _type_mismatch(actual_type: TypeEngine[Any], expected_type: TypeEngine[Any]) -> str:
     if isinstance(expected_type, Integer | Float):
         return "" if isinstance(actual_type, Numeric | Integer | Float) else "is not numeric"
-    width, least = (
+    width, min_length = (
         getattr(actual_type, "length", None),
         getattr(expected_type, "length", None) or MIN_TEXT_COLUMN_WIDTH,
     )
-    if isinstance(expected_type, String) and width is not None and width < least:
-        return f"holds {width} characters but needs {least}"
+    if isinstance(expected_type, String) and width is not None and width < min_length:
+        return f"holds {width} characters but needs {min_length}"
     return ""
 
 
 def _set_table_schema_version(connection: Connection, table: Table) -> None:
-    number = schema.TABLE_VERSIONS[table]
-    done = connection.execute(
+    version = schema.TABLE_VERSIONS[table]
+    result = connection.execute(
         update(schema.version)
         .where(_version_table_columns.table_name == table.name)
-        .values(table_version=number)
+        .values(table_version=version)
     )
-    if not done.rowcount:
+    if not result.rowcount:
         connection.execute(
-            insert(schema.version).values(table_name=table.name, table_version=number)
+            insert(schema.version).values(table_name=table.name, table_version=version)
         )
 
 
@@ -422,19 +432,21 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
 
 
 def _checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
-    have = set(inspect(connection).get_table_names())
-    for name in (item for item in names if item in have):
+    existing_tables = set(inspect(connection).get_table_names())
+    for name in (item for item in names if item in existing_tables):
         table = ProvisionedTable(connection, name)
-        sums: dict[str, int] = {}
+        checksums: dict[str, int] = {}
         for row in table.iter_rows(connection):
             key = orjson.dumps(table.record_key_of_row(row.values)).decode()
-            sums[key] = combine_checksums(sums.get(key, 0), row_checksum(table.columns, row.values))
-        yield from (f"{name} {key} {checksum:016x}" for key, checksum in sorted(sums.items()))
+            checksums[key] = combine_checksums(
+                checksums.get(key, 0), row_checksum(table.columns, row.values)
+            )
+        yield from (f"{name} {key} {checksum:016x}" for key, checksum in sorted(checksums.items()))
 
 
 def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
     """Parse the output of `sipherd db rows` into checksums by table and key."""
-    found = {}
+    checksums = {}
     for line in filter(None, map(str.strip, lines)):
         table, _, rest = line.partition(" ")
         key, _, checksum = rest.rpartition(" ")
@@ -442,22 +454,22 @@ def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
             raise SipherdError(
                 f'"{line[:60]}" is not output of `sipherd db rows`: {DB_DIFF_USAGE_HINT}'
             )
-        found[table, key] = checksum
-    return found
+        checksums[table, key] = checksum
+    return checksums
 
 
 def diff_record_listings(
     local_listing: RecordChecksums, remote_listing: RecordChecksums
 ) -> list[str]:
     """Compare two nodes' `sipherd db rows` output and return a message per difference."""
-    found = []
+    differences = []
     for record in sorted(local_listing.keys() | remote_listing.keys()):
         table, key = record
         name = " ".join(map(str, orjson.loads(key)))
         if record not in remote_listing:
-            found.append(f"{table} {name}: only on this node")
+            differences.append(f"{table} {name}: only on this node")
         elif record not in local_listing:
-            found.append(f"{table} {name}: only on the other node")
+            differences.append(f"{table} {name}: only on the other node")
         elif local_listing[record] != remote_listing[record]:
-            found.append(f"{table} {name}: differs")
-    return found
+            differences.append(f"{table} {name}: differs")
+    return differences

@@ -39,8 +39,8 @@ def write_shutdown_marker(
     after all changes have been written. If the numbers match at the next start, the database had
     received every change before the shutdown.
     """
-    number = secrets.randbits(62) | 1
-    note = {"id": node, "aor": b"", "record": number.to_bytes(8, "big")}
+    marker = secrets.randbits(62) | 1
+    marker_row = {"id": node, "aor": b"", "record": marker.to_bytes(8, "big")}
     try:
         for database in databases:
             with database.engine.begin() as connection:
@@ -49,12 +49,14 @@ def write_shutdown_marker(
                     delete(_shutdown_marker_table).where(_shutdown_marker_table.c.id == node)
                 )
                 connection.execute(
-                    insert(_shutdown_marker_table).values(**note, version=0, noted_at=NEVER_EXPIRES)
+                    insert(_shutdown_marker_table).values(
+                        **marker_row, version=0, noted_at=NEVER_EXPIRES
+                    )
                 )
     except SQLAlchemyError:
         return  # without a marker, the next start rewrites missing rows
     for table in tables:
-        record_clean_shutdown(table, number, int(time.time()) + 1)
+        record_clean_shutdown(table, marker, int(time.time()) + 1)
 
 
 def consume_shutdown_marker(database: Database, node: int, table: SharedHashTable) -> int:
@@ -65,15 +67,15 @@ def consume_shutdown_marker(database: Database, node: int, table: SharedHashTabl
 
     The marker is cleared in `table`, so it is valid for one start only.
     """
-    number, left_at = last_shutdown(table)
+    marker, shutdown_at = last_shutdown(table)
     record_clean_shutdown(table, 0, 0)
-    if not number:
+    if not marker:
         return 0
     try:
-        found = database.fetch_rows(
+        rows = database.fetch_rows(
             select(_shutdown_marker_table.c.record).where(_shutdown_marker_table.c.id == node)
         )
     except (SqlStatementRejected, DatabaseUnavailable):
         return 0
-    is_same = [bytes(row.record) for row in found] == [number.to_bytes(8, "big")]
-    return left_at * 1_000 * RECORD_VERSIONS_PER_MS if is_same else 0
+    is_same = [bytes(row.record) for row in rows] == [marker.to_bytes(8, "big")]
+    return shutdown_at * 1_000 * RECORD_VERSIONS_PER_MS if is_same else 0

@@ -81,12 +81,12 @@ class SqlOnlyRegistrar:
             default_domain(self.process_context),
             domain_omitted_from_location_rows(self.process_context),
         )
-        rules, witness = (
+        rules, event_logger = (
             build_registrar_rules(self.process_context),
             RegistrationEventLogger(self.process_context.log).log_change,
         )
         self.registrar = Registrar(
-            self.scratch_location_table, rules, HybridClock(), LocationErrorCounts(), witness
+            self.scratch_location_table, rules, HybridClock(), LocationErrorCounts(), event_logger
         )
         self.domains_generation = 0  # generation of the `domain` list in use
 
@@ -117,15 +117,15 @@ class SqlOnlyRegistrar:
         """Reload the registrar's local domains from the shared-memory copy of the `domain` table,
         if that has changed.
         """
-        access = self.process_context.tables.access_tables
+        access_tables = self.process_context.tables.access_tables
         if (
-            access is None
-            or access.row_lists.generation(DOMAIN_TABLE_LIST_ID) == self.domains_generation
+            access_tables is None
+            or access_tables.row_lists.generation(DOMAIN_TABLE_LIST_ID) == self.domains_generation
         ):
             return
-        found = access.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
-        if found is not None:
-            self.domains_generation, rows = found
+        domain_rows = access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)
+        if domain_rows is not None:
+            self.domains_generation, rows = domain_rows
             self.registrar.rules.domains.load_rows(rows)
 
     def _save_with_ascii_fallback(
@@ -149,7 +149,7 @@ class SqlOnlyRegistrar:
         listener: bytes,
         ascii_only: bool = False,
     ) -> RegisterResult:
-        stored, known = self._read_bindings(connection, aor, lock_rows=True)
+        stored, known_rows = self._read_bindings(connection, aor, lock_rows=True)
         self._store_in_scratch_location_table(aor, stored)
         now_ms = wall_ms()
         result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
@@ -157,7 +157,7 @@ class SqlOnlyRegistrar:
         self._store_in_scratch_location_table(aor, [])
         if result.is_record_changed:
             bindings = decode(payload) if payload is not None else []
-            self._write_changes(connection, aor, known, bindings, ascii_only)
+            self._write_changes(connection, aor, known_rows, bindings, ascii_only)
         return result
 
     def _read_bindings(
@@ -165,14 +165,14 @@ class SqlOnlyRegistrar:
     ) -> tuple[list[Binding], KnownDatabaseRows]:
         user, _ = split_aor(aor)
         username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
-        chosen = self.select_contacts_for_update if lock_rows else self.select_contacts
+        query = self.select_contacts_for_update if lock_rows else self.select_contacts
         reader = LocationRowReader(
             self.domain, self._get_database_clock(connection).to_unix_time, not self.omitted_domain
         )
         bindings, versions = [], {}
         self.opensips_column_cache = OpensipsDataCache()
-        for found in connection.execute(chosen, {"username": username}).all():
-            row = dict(found._mapping)
+        for result_row in connection.execute(query, {"username": username}).all():
+            row = dict(result_row._mapping)
             key, binding = reader.read_binding(row)
             if key == aor:
                 binding.version = binding.version or record_version_for_time(binding.modified)
@@ -205,13 +205,13 @@ class SqlOnlyRegistrar:
             return
         self.opensips_column_cache.restore_rows(aor, change.rows_to_write)
         if change.rows_to_delete:
-            gone = [
+            deletions = [
                 {"identity": identity, "known": f"{version:016x}"}
                 for identity, version in change.rows_to_delete.items()
             ]
             kind = dialect_family(connection.dialect)
             connection.execute(
-                statements.delete_unless_newer(statements.LOCATION_VERSION_COLUMN, kind), gone
+                statements.delete_unless_newer(statements.LOCATION_VERSION_COLUMN, kind), deletions
             )
         if change.rows_to_write:
             dialect = connection.dialect
@@ -261,11 +261,11 @@ class SqlOnlyRegistrar:
         clock = self._get_database_clock(connection)
         now = clock.fetch_server_time(connection)
         reader = LocationRowReader(self.domain, clock.to_unix_time, not self.omitted_domain)
-        found = connection.execute(statements.select_expired_contacts(), {"now": now}).all()
+        expired_rows = connection.execute(statements.select_expired_contacts(), {"now": now}).all()
         delete = statements.delete_expired_contact()
         return [  # skip rows that were just refreshed, or deleted by another server
             reader.read_binding(dict(row._mapping))
-            for row in found
+            for row in expired_rows
             if connection.execute(delete, {"identity": row.contact_id, "now": now}).rowcount
         ]
 

@@ -184,7 +184,7 @@ class DatabaseFailoverGroup:
         Return True if all databases in use now have the changes. In parallel mode, one working
         database is enough: failed databases are taken out of use and catch up later.
         """
-        written = bool(self.active_databases)
+        is_written = bool(self.active_databases)
         for store in self.active_databases:
             for mirror in store.mirrors:
                 if mirror.table_id != table_id or not mirror.is_in_sync:
@@ -193,11 +193,11 @@ class DatabaseFailoverGroup:
                     mirror.flush()
                     mirror.set_last_fully_written_at(queued_until)
                 except DatabaseUnavailable:
-                    written = written and not store.requires_table(mirror)
-        if written:
+                    is_written = is_written and not store.requires_table(mirror)
+        if is_written:
             return True
-        left = [store for store in self.active_databases if not store.is_unusable]
-        if left and self.failover_policy == "parallel":  # the failed databases catch up later
-            self.active_databases = left
+        working = [store for store in self.active_databases if not store.is_unusable]
+        if working and self.failover_policy == "parallel":  # the failed databases catch up later
+            self.active_databases = working
             return True
         return False

@@ -109,8 +109,8 @@ class SubscriberPreloader:
             use_domain=True,
             calculate_ha1=self.process_context.config.auth.calculate_ha1,
         )
-        known = self.cache.get_result(query.cache_key)
-        if not self.cache.is_fresh(known, wall) or self.cache.needs_refresh(known, wall):
+        cached = self.cache.get_result(query.cache_key)
+        if not self.cache.is_fresh(cached, wall) or self.cache.needs_refresh(cached, wall):
             self.cache.store_result(
                 query.cache_key, RESULT_FOUND, query.encode_result_rows([fields]) or b"", wall
             )

@@ -85,8 +85,8 @@ def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
 
     A bare USER, or a user at this server's own address, belongs to the first domain.
     """
-    name, at, domain = user.removeprefix("sip:").rpartition("@")
-    if not at:
+    name, at_sign, domain = user.removeprefix("sip:").rpartition("@")
+    if not at_sign:
         name, domain = domain, domains[0]
     domain = _canonical_domain(domain, tuple(domains))
     if not name or not domain or len(user.encode()) > MAX_AOR_BYTES:
@@ -100,8 +100,8 @@ def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
 
 @lru_cache(maxsize=1_024)
 def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
-    ours = Domains([item.encode() for item in domains])
-    local_domain = ours.local_domain_for_host(domain.lower().encode())
+    served_domains = Domains([item.encode() for item in domains])
+    local_domain = served_domains.local_domain_for_host(domain.lower().encode())
     return (local_domain or normalize_domain(domain.encode())).decode()
 
 
@@ -164,18 +164,20 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[st
     if not connection.execute(removal).rowcount:
         return None
     aliases = []
-    have = set(inspect(connection).get_table_names())
+    existing_tables = set(inspect(connection).get_table_names())
     for table in (schema.dbaliases, schema.uri):
-        if table.name in have:
+        if table.name in existing_tables:
             columns = table.c
-            others = and_(columns.username == name, domain_sql_condition(columns.domain, domain))
+            is_same_user = and_(
+                columns.username == name, domain_sql_condition(columns.domain, domain)
+            )
             if table is schema.dbaliases:
-                query = select(columns.alias_username, columns.alias_domain).where(others)
+                query = select(columns.alias_username, columns.alias_domain).where(is_same_user)
                 aliases = [
                     (_column_text(user), _column_text(host))
                     for user, host in connection.execute(query)
                 ]
-            connection.execute(delete(table).where(others))
+            connection.execute(delete(table).where(is_same_user))
     return aliases
 
 
@@ -288,18 +290,20 @@ class _SubscriberBatchWriter:
 
     def _statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
         """Return (SQL statement, rows) pairs that write the collected `subscriber` rows."""
-        additions = insert(schema.subscriber), self.inserts
+        inserts = insert(schema.subscriber), self.inserts
         if len(self.updates) > 1 and dialect_family(self._connection.dialect) == "mysql":
             # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
             upsert = mysql.insert(schema.subscriber)
             values = {name: upsert.inserted[name] for name in self._empty_credential_columns}
-            return [(upsert.on_duplicate_key_update(values), self.updates), additions]
-        change = update(schema.subscriber).where(_subscriber_columns.id == bindparam("row_id"))
+            return [(upsert.on_duplicate_key_update(values), self.updates), inserts]
+        update_statement = update(schema.subscriber).where(
+            _subscriber_columns.id == bindparam("row_id")
+        )
         rows = [
             {"row_id": row["id"], **{n: row[n] for n in self._empty_credential_columns}}
             for row in self.updates
         ]
-        return [(change, rows), additions]
+        return [(update_statement, rows), inserts]
 
     def _check_credentials(self, index: int, credentials: dict[str, str]) -> None:
         password, width = credentials.get("password", ""), self._password_column_width
@@ -326,8 +330,10 @@ class _SubscriberBatchWriter:
             and (name.casefold(), domain) not in self._casefolded_users
         ):
             return
-        if other := _conflicting_username(self._connection, name, domain):
-            reason = f"the database cannot distinguish {name}@{domain} from {other}@{domain}"
+        if conflicting_name := _conflicting_username(self._connection, name, domain):
+            reason = (
+                f"the database cannot distinguish {name}@{domain} from {conflicting_name}@{domain}"
+            )
             raise UserRejected(index, "id", reason)
 
 
@@ -349,10 +355,10 @@ def list_subscribers(url: str) -> list[str]:
 
     def operation(connection: Connection) -> list[str]:
         rows = connection.execute(select(_subscriber_columns.username, _subscriber_columns.domain))
-        found = sorted(
+        users = sorted(
             (normalize_domain(f"{domain}".encode()).decode(), name) for name, domain in rows
         )
-        return [f"{name}@{domain}" for domain, name in found]
+        return [f"{name}@{domain}" for domain, name in users]
 
     return run_in_db_transaction(url, operation)
 
@@ -369,10 +375,10 @@ def _conflicting_username(connection: Connection, name: str, domain: str) -> str
 
     The database may ignore case, but SIP usernames are case-sensitive.
     """
-    found = connection.execute(
+    rows = connection.execute(
         select(_subscriber_columns.username).where(_user_condition(name, domain))
     ).scalars()
-    names = [(column_to_field(item) or b"").decode("utf-8", "replace") for item in found]
+    names = [(column_to_field(item) or b"").decode("utf-8", "replace") for item in rows]
     return names[0] if names and name not in names else ""
 
 

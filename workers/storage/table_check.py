@@ -30,8 +30,8 @@ class RequiredSqlTableChecker:
     unreadable.
     """
 
-    def __init__(self, child: ChildProcessContext, databases: DatabaseSet) -> None:
-        self._process_context, self._databases = child, databases
+    def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
+        self._process_context, self._databases = process_context, databases
         self._checked_tables: list[str] = []
         self._next_check_at = 0.0
         self.missing_tables: list[str] = []
@@ -58,7 +58,7 @@ class RequiredSqlTableChecker:
         if is_known and now < self._next_check_at + delay:
             return False
         self._next_check_at = now + CHECK_INTERVAL_AFTER_FAILURE_S
-        before = self.missing_tables
+        previously_missing = self.missing_tables
         try:
             self.missing_tables = [
                 name for name, table in tables.items() if not self._can_read(table)
@@ -68,7 +68,7 @@ class RequiredSqlTableChecker:
         failed_queries -= {
             kind for kind, table in failed.items() if table.name not in self.missing_tables
         }
-        return self.missing_tables != before
+        return self.missing_tables != previously_missing
 
     def _required_tables(self) -> list[Table]:
         tables = []

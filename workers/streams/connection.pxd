@@ -38,10 +38,10 @@ cdef class StreamConnection(TimerOwner):
     cdef public double last_request_at
     cdef public dict ringing_deadline_by_branch
     cdef public bint is_half_closed
-    @cython.locals(found=list, payload=bytes)
+    @cython.locals(messages=list, payload=bytes)
     cpdef list extract_messages(self, bytes data)
     cpdef object framing_error(self)
-    @cython.locals(rest=bytearray)
+    @cython.locals(partial=bytearray)
     cpdef Py_ssize_t partial_message_bytes(self) except -1
     cpdef bint has_output(self) except *
     cpdef queue_message(self, bytes message)

@@ -94,15 +94,15 @@ class StreamConnection(TimerOwner):
         """
         if self.websocket_reader is None:
             return self.framer.feed(data)
-        found = []
+        messages = []
         for code, payload in self.websocket_reader.feed(data):
             if code in (websocket.OPCODE_TEXT, websocket.OPCODE_BINARY):
-                found.append(payload if payload.strip(b"\r\n\0") else KEEPALIVE_PING)
+                messages.append(payload if payload.strip(b"\r\n\0") else KEEPALIVE_PING)
             elif code == websocket.OPCODE_PING:
                 self.queue_bytes(websocket.build_frame(websocket.OPCODE_PONG, payload))
             elif code == websocket.OPCODE_CLOSE:
                 self.queue_bytes(websocket.build_frame(websocket.OPCODE_CLOSE, payload[:2]))
-        return found
+        return messages
 
     def track_ringing_call(self, branch: bytes, deadline: float) -> None:
         """Record a call as ringing on this connection until its final response or `deadline`."""
@@ -115,9 +115,9 @@ class StreamConnection(TimerOwner):
         """Return True if a call is still ringing over this connection."""
         if self.ringing_deadline_by_branch:
             self.ringing_deadline_by_branch = {
-                branch: until
-                for branch, until in self.ringing_deadline_by_branch.items()
-                if until > now
+                branch: deadline
+                for branch, deadline in self.ringing_deadline_by_branch.items()
+                if deadline > now
             }
         return bool(self.ringing_deadline_by_branch)
 
@@ -150,8 +150,8 @@ class StreamConnection(TimerOwner):
         """Return the number of buffered bytes of an incomplete message."""
         if self.websocket_reader is not None:
             return self.websocket_reader.buffered_bytes
-        rest = self.framer.partial_message
-        return 0 if rest is None else len(rest)
+        partial = self.framer.partial_message
+        return 0 if partial is None else len(partial)
 
     def queue_message(self, message: bytes) -> None:
         """Queue a SIP message for writing, in a WebSocket frame if needed."""

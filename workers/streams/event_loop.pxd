@@ -38,30 +38,29 @@ cdef class StreamLoop(OpenConnections):
     cdef readonly list pending_writes
     cdef readonly object pending_handshakes
     cdef readonly bint is_accepting
-    @cython.locals(connection=StreamConnection, others=list, callers=list, connections=list, fd=int,
-                   mask=int,
-                   event="long long", is_busy=bint)
+    @cython.locals(connection=StreamConnection, other_fds=list, ready_listeners=list,
+                   connections=list, fd=int, mask=int, event="long long", is_busy=bint)
     cpdef list run_iteration(self, list events)
     cpdef list wait_for_events(self, double timeout_s)
     @cython.locals(data=bytes)
     cpdef bint _on_readable(self, StreamConnection connection) except *
     @cython.locals(data=bytes)
     cpdef _process_input(self, StreamConnection connection)
-    @cython.locals(at=Py_ssize_t, size=Py_ssize_t, message=bytes)
+    @cython.locals(offset=Py_ssize_t, size=Py_ssize_t, message=bytes)
     cpdef _process_plaintext(self, StreamConnection connection, bytes data)
     @cython.locals(message=bytes)
     cpdef _process_fragments(self, StreamConnection connection, bytes data)
-    @cython.locals(head=HeaderScan, call="unsigned int")
+    @cython.locals(scan=HeaderScan, call="unsigned int")
     cpdef _on_message(self, StreamConnection connection, bytes message)
     @cython.locals(inbox=Inbox, data=bytes, connection=StreamConnection)
     cpdef _queue_worker_messages(self)
-    @cython.locals(head=HeaderScan)
+    @cython.locals(scan=HeaderScan)
     cpdef _track_sent_message(self, StreamConnection connection, bytes data)
     cpdef _track_ringing_from_response(
-        self, StreamConnection connection, HeaderScan head, bytes data
+        self, StreamConnection connection, HeaderScan scan, bytes data
     )
     cpdef _queue_message(self, StreamConnection connection, bytes message)
-    @cython.locals(written=list, output=list, at=Py_ssize_t, connection=StreamConnection)
+    @cython.locals(connections=list, output=list, index=Py_ssize_t, connection=StreamConnection)
     cpdef flush(self)
     cpdef bytes _take_output(self, StreamConnection connection)
     cpdef write(self, StreamConnection connection, bytes data)

@@ -121,8 +121,8 @@ class StreamLoop(OpenConnections):
         """
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
-        others: list[int] = []
-        callers: list[StreamListener] = []
+        other_fds: list[int] = []
+        ready_listeners: list[StreamListener] = []
         connections: list[StreamConnection] = []
         for event in events:
             fd, mask = event & EPOLL_EVENT_FD_BITS_MASK, event >> 32
@@ -133,9 +133,9 @@ class StreamLoop(OpenConnections):
                 if mask != EPOLL_WRITABLE and self._on_readable(connection):
                     connections.append(connection)
             elif fd in self.listeners:
-                callers.append(self.listeners[fd])
+                ready_listeners.append(self.listeners[fd])
             elif fd != self.wake_fd:
-                others.append(fd)
+                other_fds.append(fd)
         # Read everything, then process it, then write. Alternating per message would make the
         # kernel's code and ours evict each other from the CPU cache.
         for connection in connections:
@@ -143,7 +143,7 @@ class StreamLoop(OpenConnections):
         self._queue_worker_messages()
         self.timers.fire_due(self.now)
         self.flush()
-        for listener in callers:
+        for listener in ready_listeners:
             self.accept_connections(listener)
         for _ in range(min(len(self.pending_handshakes), ACCEPTS_PER_ITERATION)):
             self._continue_handshake(self.pending_handshakes.popleft())
@@ -156,7 +156,7 @@ class StreamLoop(OpenConnections):
         self.set_accepting(not is_busy)
         self.flush()
         self.dispatcher.wake_workers()
-        return others
+        return other_fds
 
     def wait_for_events(self, timeout_s: float) -> list[int]:
         """Wait up to `timeout_s` for I/O, a worker message or a timer; return the events."""
@@ -220,21 +220,21 @@ class StreamLoop(OpenConnections):
         if connection.state == STATE_CLOSED:
             return
         connection.is_handshake_queued = False
-        early, connection.input_buffer = connection.input_buffer, b""
+        received, connection.input_buffer = connection.input_buffer, b""
         try:
-            rest = self.handshaker.continue_handshake(connection, early)
+            rest = self.handshaker.continue_handshake(connection, received)
         except (ssl.SSLError, BadMessage) as error:
             self.counters.add(ids.STREAMS_GREETINGS_FAILED, 1)
             self.write(connection, self._take_output(connection))
             self.close(connection, error.reason or "TLS error")
             return
-        answer = self._take_output(connection)
-        self.write(connection, answer)
+        output = self._take_output(connection)
+        self.write(connection, output)
         if connection.state == STATE_OPEN:
             self.end_handshake(connection)
             if rest:
                 self._process_plaintext(connection, rest)
-            elif not answer:
+            elif not output:
                 send_quick_ack(connection.fd)
         if connection.is_half_closed:
             self._close_if_drained(connection)
@@ -256,16 +256,16 @@ class StreamLoop(OpenConnections):
 
     def _process_plaintext(self, connection: StreamConnection, data: bytes) -> None:
         """Split a connection's decrypted input into SIP messages and pass them to the workers."""
-        at = 0
+        offset = 0
         size = len(data)
-        while at < size and connection.websocket_reader is None:
-            message = connection.framer.extract_complete_message(data, at)
+        while offset < size and connection.websocket_reader is None:
+            message = connection.framer.extract_complete_message(data, offset)
             if message is None:
                 break
             self._on_message(connection, message)
-            at += len(message)
-        if at < size:
-            self._process_fragments(connection, data[at:])
+            offset += len(message)
+        if offset < size:
+            self._process_fragments(connection, data[offset:])
         elif size:  # a partial TLS record yields no plaintext and must not reset the timer
             connection.partial_message_since = 0.0
         if connection.has_output():
@@ -299,33 +299,33 @@ class StreamLoop(OpenConnections):
             self._queue_message(connection, PONG)
             return
         if message[0] < 2:
-            answer = stun_binding_response(message, connection.source)
-            if answer:
-                self._queue_message(connection, answer)
+            response = stun_binding_response(message, connection.source)
+            if response:
+                self._queue_message(connection, response)
             return
         connection.has_received_message = True
-        head = scan_headers(message)
-        call = head.call_id_hash
-        if head.branch_start and head.method_kind != ACK_METHOD_FIRST_BYTE:
+        scan = scan_headers(message)
+        call = scan.call_id_hash
+        if scan.branch_start and scan.method_kind != ACK_METHOD_FIRST_BYTE:
             if not is_response(message):
-                self.pending_inbound_requests.track_request(connection, head, message, self.now)
+                self.pending_inbound_requests.track_request(connection, scan, message, self.now)
             elif connection.last_request_at > 0:
-                self.pending_outbound_requests.on_response(connection, head, message)
-                self._track_ringing_from_response(connection, head, message)
+                self.pending_outbound_requests.on_response(connection, scan, message)
+                self._track_ringing_from_response(connection, scan, message)
         self.dispatcher.dispatch(
             call, connection.listener, connection.source, self.wall_ns, message
         )
 
     def _on_framing_error(self, connection: StreamConnection, framing_error: BadMessage) -> None:
         """Send an error response for a framing error if possible, and close the connection."""
-        rest = bytes(connection.framer.partial_message or b"")
-        answer = (
-            build_parse_error_response(rest, framing_error, connection.source)
-            if b"\r\n\r\n" in rest
+        partial = bytes(connection.framer.partial_message or b"")
+        response = (
+            build_parse_error_response(partial, framing_error, connection.source)
+            if b"\r\n\r\n" in partial
             else None
         )
-        if answer:
-            connection.queue_message(answer)
+        if response:
+            connection.queue_message(response)
         if (
             connection.websocket_reader is None
             or connection.websocket_reader.close_code != CLOSE_NORMAL
@@ -372,18 +372,18 @@ class StreamLoop(OpenConnections):
         This process passes an inbound request to its worker repeatedly until the worker responds.
         An outgoing response ends these retransmissions for the matching request.
         """
-        head = scan_branch_and_method(data, self.pending_inbound_requests.pending_cancel_count > 0)
-        if head.branch_start == 0 or head.method_kind == ACK_METHOD_FIRST_BYTE:
+        scan = scan_branch_and_method(data, self.pending_inbound_requests.pending_cancel_count > 0)
+        if scan.branch_start == 0 or scan.method_kind == ACK_METHOD_FIRST_BYTE:
             return
         if is_response(data):
-            self.pending_inbound_requests.on_response(connection, head, data)
-            self._track_ringing_from_response(connection, head, data)
+            self.pending_inbound_requests.on_response(connection, scan, data)
+            self._track_ringing_from_response(connection, scan, data)
         else:
             connection.last_request_at = self.now
-            self.pending_outbound_requests.track_request(connection, head, data, self.now)
+            self.pending_outbound_requests.track_request(connection, scan, data, self.now)
 
     def _track_ringing_from_response(
-        self, connection: StreamConnection, head: HeaderScan, data: bytes
+        self, connection: StreamConnection, scan: HeaderScan, data: bytes
     ) -> None:
         """Record from a SIP response whether a call is still ringing on this connection.
 
@@ -391,11 +391,11 @@ class StreamLoop(OpenConnections):
         because such a connection may be silent for minutes and must not be closed as idle.
         """
         if data[STATUS_CODE_OFFSET] == PROVISIONAL_STATUS_FIRST_DIGIT:
-            until = self.now + self.connection_limiter.limits.ringing_call_idle_timeout_s
-            connection.track_ringing_call(data[head.branch_start : head.branch_end], until)
-        elif connection.ringing_deadline_by_branch and head.method_kind != CANCEL_METHOD_FIRST_BYTE:
+            deadline = self.now + self.connection_limiter.limits.ringing_call_idle_timeout_s
+            connection.track_ringing_call(data[scan.branch_start : scan.branch_end], deadline)
+        elif connection.ringing_deadline_by_branch and scan.method_kind != CANCEL_METHOD_FIRST_BYTE:
             connection.ringing_deadline_by_branch.pop(
-                data[head.branch_start : head.branch_end], None
+                data[scan.branch_start : scan.branch_end], None
             )
 
     def _queue_message(self, connection: StreamConnection, message: bytes) -> None:
@@ -408,11 +408,11 @@ class StreamLoop(OpenConnections):
         """Write the queued output of all connections."""
         if not self.pending_writes:
             return
-        written, self.pending_writes = self.pending_writes, []
-        output = [self._take_output(connection) for connection in written]
-        for at, connection in enumerate(written):
-            if output[at]:
-                self.write(connection, output[at])
+        connections, self.pending_writes = self.pending_writes, []
+        output = [self._take_output(connection) for connection in connections]
+        for index, connection in enumerate(connections):
+            if output[index]:
+                self.write(connection, output[index])
             if connection.is_half_closed:
                 self._close_if_drained(connection)
 

@@ -98,15 +98,15 @@ class ConnectionHandshaker:
 
     def _read_proxy_header(self, connection: StreamConnection, data: bytes) -> bytes:
         try:
-            found = parse_proxy_header(data)
+            parsed = parse_proxy_header(data)
         except ProxyHeaderError as error:
             if not TRANSPORT_SPECS[connection.source.transport].is_websocket:
                 raise BadMessage(str(error)) from None
-            found = 0, None  # an HTTP proxy, which uses X-Forwarded-For instead
-        if found is None:
+            parsed = 0, None  # an HTTP proxy, which uses X-Forwarded-For instead
+        if parsed is None:
             connection.input_buffer = data
             return b""
-        size, address = found
+        size, address = parsed
         if address is not None:
             connection.loop.set_client_address(connection, address)
         connection.state = self._start_tls_if_required(connection)
@@ -122,14 +122,14 @@ class ConnectionHandshaker:
     def _continue_websocket_upgrade(self, connection: StreamConnection, data: bytes) -> bytes:
         upgrade = connection.websocket_upgrade
         assert upgrade is not None
-        done = upgrade.feed(data) if data else None
-        if done is None:
+        is_upgraded = upgrade.feed(data) if data else None
+        if is_upgraded is None:
             return b""
-        if done and upgrade.forwarded_for and connection.source_key in self.trusted_proxies:
-            done = self._apply_forwarded_for(connection, upgrade)
+        if is_upgraded and upgrade.forwarded_for and connection.source_key in self.trusted_proxies:
+            is_upgraded = self._apply_forwarded_for(connection, upgrade)
         connection.queue_bytes(upgrade.response)
         connection.state = STATE_OPEN  # so that the HTTP response is written
-        if not done:
+        if not is_upgraded:
             raise BadMessage("not a SIP WebSocket handshake")
         connection.websocket_upgrade = None
         connection.websocket_reader = WebSocketFrameReader()

@@ -44,5 +44,5 @@ cdef class OpenConnections(ConnectionCallbacks):
     cpdef bint may_peer_expect_more_data(self, StreamConnection connection) except *
     cpdef close(self, StreamConnection connection, str reason)
 
-@cython.locals(p=Bytes, at=int)
+@cython.locals(p=Bytes, offset=int)
 cdef uint64_t _flow_id_from_sockaddr(bytes sockaddr) except? 1

@@ -123,8 +123,8 @@ class OpenConnections(ConnectionCallbacks):
         self, fd: int, listener: StreamListener, peer: Address, is_outbound: bool
     ) -> StreamConnection | None:
         """Register a new connection; close it and return None if a limit is exceeded."""
-        counted_as = source_key_from_sockaddr(peer.sockaddr)
-        if self.connection_limiter.is_full or not self.connection_limiter.try_admit(counted_as):
+        source_key = source_key_from_sockaddr(peer.sockaddr)
+        if self.connection_limiter.is_full or not self.connection_limiter.try_admit(source_key):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             self.log.warning(
                 "connection limit reached",
@@ -139,12 +139,12 @@ class OpenConnections(ConnectionCallbacks):
             else len(self.connection_by_slot)
         )
         wall_s = self.wall_ns // 1_000_000_000
-        number = self.flows.add_connection(
+        flow_id = self.flows.add_connection(
             slot, listener.listener_id, listener.transport, is_outbound, wall_s, peer.sockaddr
         )
-        source = address_with_transport(peer, listener.transport, number)
+        source = address_with_transport(peer, listener.transport, flow_id)
         connection = StreamConnection(self, fd, listener.listener_id, source, is_outbound, self.now)
-        connection.source_key = counted_as
+        connection.source_key = source_key
         if slot == len(self.connection_by_slot):
             self.connection_by_slot.append(connection)
         else:
@@ -194,13 +194,13 @@ class OpenConnections(ConnectionCallbacks):
 
         Raise BadMessage if that address has too many connections.
         """
-        counted_as = source_key_from_sockaddr(client_address.sockaddr)
-        if not self.connection_limiter.try_admit(counted_as):
+        source_key = source_key_from_sockaddr(client_address.sockaddr)
+        if not self.connection_limiter.try_admit(source_key):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             raise BadMessage("too many connections from this source", 503)
         self.connection_limiter.release_connection(connection.source_key)
         source = connection.source
-        connection.source_key = counted_as
+        connection.source_key = source_key
         self.remove_from_address_index(connection)
         connection.source = address_with_transport(client_address, source.transport, source.flow)
         self.connection_by_address.setdefault(
@@ -236,11 +236,11 @@ class OpenConnections(ConnectionCallbacks):
         verification.
         """
         if destination.name == destination.host:
-            found: StreamConnection | None = self.connection_by_address.get(
+            existing: StreamConnection | None = self.connection_by_address.get(
                 sockaddr_with_transport(destination, destination.transport)
             )
-            if found is not None and found.is_outbound:
-                return found
+            if existing is not None and existing.is_outbound:
+                return existing
         return self.connect(destination, listener)
 
     def connect_for_response(
@@ -258,8 +258,8 @@ class OpenConnections(ConnectionCallbacks):
 
         Messages can be queued on it immediately; they are sent when it is established.
         """
-        by = self.listeners_by_id.get(listener)
-        if by is None:
+        local_listener = self.listeners_by_id.get(listener)
+        if local_listener is None:
             return None
         family = socket.AF_INET6 if destination.is_v6 else socket.AF_INET
         try:
@@ -268,7 +268,7 @@ class OpenConnections(ConnectionCallbacks):
             self.log_connect_failure(destination, error.strerror or "")
             return None
         try:
-            by.bind_outgoing_socket(sock)
+            local_listener.bind_outgoing_socket(sock)
             sock.connect((destination.host.decode(), destination.port))
         except BlockingIOError:
             pass
@@ -277,7 +277,7 @@ class OpenConnections(ConnectionCallbacks):
             sock.close()
             return None
         connection = self.add_connection(
-            sock.detach(), by, address_with_transport(destination, 0), is_outbound=True
+            sock.detach(), local_listener, address_with_transport(destination, 0), is_outbound=True
         )
         if connection is not None:
             connection.state = STATE_CONNECTING
@@ -291,8 +291,8 @@ class OpenConnections(ConnectionCallbacks):
 
         A gateway that is down is retried every second, which would flood the log.
         """
-        before, told_at = self.logged_connect_failures.get(destination.sockaddr, ("", 0.0))
-        if reason == before and self.now - told_at < CONNECT_FAILURE_LOG_INTERVAL_S:
+        last_reason, logged_at = self.logged_connect_failures.get(destination.sockaddr, ("", 0.0))
+        if reason == last_reason and self.now - logged_at < CONNECT_FAILURE_LOG_INTERVAL_S:
             return
         if len(self.logged_connect_failures) >= MAX_TRACKED_CONNECT_FAILURES:
             self.logged_connect_failures.clear()
@@ -317,10 +317,10 @@ class OpenConnections(ConnectionCallbacks):
 
     def remove_from_address_index(self, connection: StreamConnection) -> None:
         """Remove a connection from the address index, so that it is not reused."""
-        called = b"" if connection.destination is None else connection.destination.sockaddr
+        host_name = b"" if connection.destination is None else connection.destination.sockaddr
         for destination in (
             sockaddr_with_transport(connection.source, connection.source.transport),
-            called,
+            host_name,
         ):
             if self.connection_by_address.get(destination) is connection:
                 del self.connection_by_address[destination]
@@ -367,5 +367,5 @@ class OpenConnections(ConnectionCallbacks):
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:
     """Return the flow ID appended to a sockaddr (see `Address`), or 0 if there is none."""
     p = sockaddr
-    at = 17 if p[0] == IPV4_FAMILY else 29
-    return word_at(p, at) if len(sockaddr) >= at + 8 else 0
+    offset = 17 if p[0] == IPV4_FAMILY else 29
+    return word_at(p, offset) if len(sockaddr) >= offset + 8 else 0

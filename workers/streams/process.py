@@ -35,11 +35,11 @@ LATE_REREGISTER_GRACE_S = 60.0  # grace beyond the longest registration, for lat
 MAX_PENDING_REQUEST_BYTES = 8 << 20
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run a streams process and return its exit status."""
-    memory.set_memory_limit(child.config.streams.memory_mb)
+    memory.set_memory_limit(process_context.config.streams.memory_mb)
     raise_open_file_limit()
-    process = StreamsProcess(child)
+    process = StreamsProcess(process_context)
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     priority.use_batch_scheduling()
@@ -71,18 +71,20 @@ class StreamsProcess:
         self.update_cert_days_left()
         process_context.prepare_reload = self.prepare_reload
 
-    def build_handshaker(self, child: ChildProcessContext) -> ConnectionHandshaker:
+    def build_handshaker(self, process_context: ChildProcessContext) -> ConnectionHandshaker:
         """Build the handshake driver from the configuration; may raise CertificateError."""
-        assert child.stream_tables is not None
-        encrypts = any(
+        assert process_context.stream_tables is not None
+        uses_tls = any(
             TRANSPORT_SPECS[listener.transport].is_secure
-            for listener in child.stream_tables.listeners
+            for listener in process_context.stream_tables.listeners
         )
-        config = child.config
-        if not encrypts:
+        config = process_context.config
+        if not uses_tls:
             return ConnectionHandshaker(config.streams, None)
         certificates = TlsContexts(config.tls)
-        set_session_ticket_key(certificates.server_contexts, child.stream_tables.tls_ticket_key)
+        set_session_ticket_key(
+            certificates.server_contexts, process_context.stream_tables.tls_ticket_key
+        )
         return ConnectionHandshaker(config.streams, certificates)
 
     def reload_certificates(self) -> None:
@@ -108,11 +110,11 @@ class StreamsProcess:
             return
         now_ms = int(1_000 * loop.now)
         banned = frozenset(source for source, _ in sources.list_bans(now_ms))
-        before, loop.connection_limiter.banned_sources = (
+        previously_banned, loop.connection_limiter.banned_sources = (
             loop.connection_limiter.banned_sources,
             banned,
         )
-        if banned - before:
+        if banned - previously_banned:
             for connection in list(loop.connections.values()):
                 if connection.source_key in banned:
                     loop.close(connection, "banned")
@@ -125,40 +127,43 @@ class StreamsProcess:
             self.loop.counters.set(counters.CERTIFICATE_DAYS_LEFT, days)
         return days
 
-    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
+    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
-        handshaker, bounds = self.build_handshaker(child), build_stream_limits(child.config)
+        handshaker, limits = (
+            self.build_handshaker(process_context),
+            build_stream_limits(process_context.config),
+        )
 
         def commit() -> None:
             self.loop.handshaker = handshaker
-            self.loop.connection_limiter.limits = bounds
-            self.tls_file_states = stat_tls_files(child.config)
+            self.loop.connection_limiter.limits = limits
+            self.tls_file_states = stat_tls_files(process_context.config)
             self.update_cert_days_left()
 
         return commit
 
     def serve(self) -> int:
         """Run the event loop until the process is told to stop; return 0."""
-        child, loop = self.process_context, self.loop
-        for fd in (loop.wake_fd, child.stop_fd, child.supervisor_liveness_fd):
+        process_context, loop = self.process_context, self.loop
+        for fd in (loop.wake_fd, process_context.stop_fd, process_context.supervisor_liveness_fd):
             loop.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         self.flows.reset()
-        beaten_at = 0.0
-        looked_at = kept_out_at = loop.now
+        heartbeat_at = 0.0
+        certs_checked_at = bans_checked_at = loop.now
         events: list[int] = []
         while True:
-            others = loop.run_iteration(events)
-            if loop.now - beaten_at >= HEARTBEAT_INTERVAL_S:
-                beaten_at = loop.now
-                child.heartbeat()
+            other_fds = loop.run_iteration(events)
+            if loop.now - heartbeat_at >= HEARTBEAT_INTERVAL_S:
+                heartbeat_at = loop.now
+                process_context.heartbeat()
                 self.dispatcher.refresh_draining_workers()
-            if loop.now - kept_out_at >= BAN_CHECK_INTERVAL_S:
-                kept_out_at = loop.now
+            if loop.now - bans_checked_at >= BAN_CHECK_INTERVAL_S:
+                bans_checked_at = loop.now
                 self.enforce_bans()
-            if loop.now - looked_at >= CERT_CHECK_INTERVAL_S:
-                looked_at = loop.now
+            if loop.now - certs_checked_at >= CERT_CHECK_INTERVAL_S:
+                certs_checked_at = loop.now
                 self.reload_certificates()
-            if others:
+            if other_fds:
                 self.flows.set_process_state(STREAMS_PROCESS_STOPPED)
                 return 0
             events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
@@ -177,10 +182,10 @@ def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:
 
 def _file_stat_signature(path: Path) -> tuple[int, ...]:
     try:
-        found = path.stat()
+        stat = path.stat()
     except OSError:
         return ()
-    return found.st_mtime_ns, found.st_mode, found.st_uid, found.st_gid
+    return stat.st_mtime_ns, stat.st_mode, stat.st_uid, stat.st_gid
 
 
 def build_stream_limits(config: Config) -> StreamLimits:

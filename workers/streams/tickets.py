@@ -35,13 +35,13 @@ def set_session_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bo
         or sys.version_info[:2] not in SUPPORTED_PYTHON_VERSIONS
     ):
         return False
-    control = getattr(ctypes.CDLL(file), "SSL_CTX_ctrl", None)
-    if control is None:
+    ssl_ctx_ctrl = getattr(ctypes.CDLL(file), "SSL_CTX_ctrl", None)
+    if ssl_ctx_ctrl is None:
         return False
-    control.argtypes = (ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p)
-    control.restype = ctypes.c_long
+    ssl_ctx_ctrl.argtypes = (ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p)
+    ssl_ctx_ctrl.restype = ctypes.c_long
     for context in contexts:
         if context.verify_mode == ssl.CERT_NONE:
-            own = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
-            control(own.value, SSL_CTRL_SET_TICKET_KEYS, len(key), key)
+            ssl_ctx = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
+            ssl_ctx_ctrl(ssl_ctx.value, SSL_CTRL_SET_TICKET_KEYS, len(key), key)
     return True

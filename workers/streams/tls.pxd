@@ -12,8 +12,8 @@ cdef class TlsLayer:
     cdef readonly bytes pending_output
     cdef readonly bint is_peer_closed
     cpdef bytes do_handshake(self, bytes data)
-    @cython.locals(found=bytes, piece=bytes, size=Py_ssize_t, is_one=bint)
+    @cython.locals(plaintext=bytes, chunk=bytes, size=Py_ssize_t, is_single_record=bint)
     cpdef bytes decrypt(self, bytes data)
-    @cython.locals(p=Bytes, at=Py_ssize_t, count=int, size=Py_ssize_t)
+    @cython.locals(p=Bytes, offset=Py_ssize_t, count=int, size=Py_ssize_t)
     cdef bint _is_single_record(self, bytes data) except *
     cpdef bytes encrypt(self, bytes data)

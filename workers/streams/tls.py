@@ -55,41 +55,41 @@ class TlsLayer:
 
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt received data and return the plaintext; may raise ssl.SSLError."""
-        is_one = self._is_single_record(data)
+        is_single_record = self._is_single_record(data)
         size = len(data)
-        found = b""
+        plaintext = b""
         _incoming_bio.write(data)
         while True:  # drain the shared BIO, or another connection would read it
             try:
-                piece: bytes = self.ssl_object.read(size)
+                chunk: bytes = self.ssl_object.read(size)
             except ssl.SSLWantReadError:
                 break
             except Exception:
                 _clear_shared_bios()
                 raise
-            if is_one and piece:
-                return piece  # a single record: nothing else can be left
-            if not piece:
+            if is_single_record and chunk:
+                return chunk  # a single record: nothing else can be left
+            if not chunk:
                 self.is_peer_closed = True
                 break
-            found = found + piece if found else piece
-            if len(piece) < size and not _incoming_bio.pending:
+            plaintext = plaintext + chunk if plaintext else chunk
+            if len(chunk) < size and not _incoming_bio.pending:
                 break  # raising SSLWantReadError costs more than decrypting
         if _incoming_bio.pending:
             _incoming_bio.read()  # discard data after close_notify
         if _outgoing_bio.pending:
             self.pending_output += _outgoing_bio.read()
-        return found
+        return plaintext
 
     def _is_single_record(self, data: bytes) -> bool:
         """Return True if `data` is exactly one TLS record, which is the common case."""
         p = data
-        at = count = 0
+        offset = count = 0
         size = len(data)
-        while at + 5 <= size:
-            at += 5 + p[at + 3] * 256 + p[at + 4]
+        while offset + 5 <= size:
+            offset += 5 + p[offset + 3] * 256 + p[offset + 4]
             count += 1
-        self.is_record_aligned = self.is_record_aligned and at == size
+        self.is_record_aligned = self.is_record_aligned and offset == size
         return self.is_record_aligned and count == 1
 
     def encrypt(self, data: bytes) -> bytes:

@@ -92,8 +92,8 @@ def _header_values(request: h11.Request, name: bytes) -> list[bytes]:
 
 def _parse_forwarded_host(forwarded: bytes) -> bytes:
     """Return the host of an X-Forwarded-For value, without port or brackets."""
-    matched = HOST_PATTERN.fullmatch(forwarded)
-    host = b"" if matched is None else matched[matched.lastindex or 0]
+    match = HOST_PATTERN.fullmatch(forwarded)
+    host = b"" if match is None else match[match.lastindex or 0]
     return IPV4_MAPPED_PREFIX.sub(b"", host)
 
 

@@ -29,6 +29,6 @@ cdef class WorkerDispatcher:
     @cython.locals(worker_index=int, inbox=Inbox)
     cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
         long long received_ns, bytes data)
-    @cython.locals(draining_calls=int, kept=DrainingWorkerCalls)
+    @cython.locals(worker_index=int, draining_calls=DrainingWorkerCalls)
     cdef int _find_owning_worker(self, uint32_t call_id_hash) except -1
     cpdef wake_workers(self)

@@ -76,9 +76,9 @@ class WorkerDispatcher:
             self.counters.add(INBOX_FULL, 1)
 
     def _find_owning_worker(self, call_id_hash: int) -> int:
-        for draining_calls, kept in self.draining_workers:
-            if kept.contains_call(call_id_hash):
-                return draining_calls
+        for worker_index, draining_calls in self.draining_workers:
+            if draining_calls.contains_call(call_id_hash):
+                return worker_index
         return self.call_id_shard_table.owning_worker(call_id_hash)
 
     def wake_workers(self) -> None:

@@ -187,10 +187,8 @@ class WorkerGenerations:
             self._spawn_child(slot)
 
     def _free_worker_indexes(self, count: int) -> list[int]:
-        taken = {
-            slot.index for all_generation in self.all_generations for slot in all_generation.slots
-        }
-        return [index for index in range(MAX_WORKER_SLOTS) if index not in taken][:count]
+        used = {slot.index for generation in self.all_generations for slot in generation.slots}
+        return [index for index in range(MAX_WORKER_SLOTS) if index not in used][:count]
 
     def _endpoints_in_use(self) -> set[Endpoint]:
         return {
@@ -227,25 +225,25 @@ class WorkerGenerations:
         new_endpoints = set(incoming.endpoints)
         for slot in old.slots:
             dropped_listeners = [
-                number
-                for number, endpoint in enumerate(old.endpoints)
+                listener_id
+                for listener_id, endpoint in enumerate(old.endpoints)
                 if endpoint not in new_endpoints
             ]
             slot.is_expected_to_exit, slot.respawn_at = True, None
             self._worker_table.set_retained_listeners(
-                slot.index, sum(1 << number for number in dropped_listeners)
+                slot.index, sum(1 << listener_id for listener_id in dropped_listeners)
             )
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN)
-        for item in self.draining:
+        for generation in self.draining:
             reused_listeners = [
-                number
-                for number, endpoint in enumerate(item.endpoints)
+                listener_id
+                for listener_id, endpoint in enumerate(generation.endpoints)
                 if endpoint in new_endpoints
             ]
-            for slot in item.slots:
+            for slot in generation.slots:
                 listeners = self._worker_table.retained_listeners(slot.index)
-                for number in reused_listeners:
-                    listeners &= ~(1 << number)
+                for listener_id in reused_listeners:
+                    listeners &= ~(1 << listener_id)
                 self._worker_table.set_retained_listeners(slot.index, listeners)
         for slot in incoming.slots:
             slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
@@ -284,8 +282,8 @@ class WorkerGenerations:
             self._advance_new_generation(incoming, now)
         elif not self.can_start_generation:
             self.draining[0].deadline = min(self.draining[0].deadline, now)
-        for item in list(self.draining):
-            self._advance_draining_generation(item, now)
+        for generation in list(self.draining):
+            self._advance_draining_generation(generation, now)
 
     def apply_target_worker_count(self) -> None:
         """Start a new generation if the requested worker count differs from the current one."""
@@ -341,7 +339,9 @@ class WorkerGenerations:
             generation.deadline = NO_DEADLINE
 
     def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:
-        live = sum(self._worker_table.active_calls(slot.index) for slot in generation.running_slots)
+        active_calls = sum(
+            self._worker_table.active_calls(slot.index) for slot in generation.running_slots
+        )
         for slot in generation.running_slots:
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES)
         generation.version = self.publish_worker_commands()
@@ -349,9 +349,11 @@ class WorkerGenerations:
             WorkerGenerationState.CLOSING,
             now + GENERATION_CLOSE_TIMEOUT_S,
         )
-        if live:
+        if active_calls:
             self._log.warning(
-                "workers stop with calls in progress", generation=generation.number, calls=live
+                "workers stop with calls in progress",
+                generation=generation.number,
+                calls=active_calls,
             )
 
     def _stop_generation(self, generation: WorkerGeneration, now: float) -> None:
@@ -459,7 +461,7 @@ def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]
 
     Row 0 of the process table is not assigned, because it belongs to the supervisor.
     """
-    others = [
+    other_children = [
         (spec, index)
         for spec in specs
         if not spec.reads_sip_udp_sockets
@@ -471,6 +473,6 @@ def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]
         if spec.reads_sip_udp_sockets
         for worker_index in range(spec.count)
     ]
-    slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(others, 1)]
-    first = WorkerGeneration(1, endpoints, workers, WorkerGenerationState.SERVING)
-    return ChildProcesses([*slots, *workers], [first])
+    slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(other_children, 1)]
+    first_generation = WorkerGeneration(1, endpoints, workers, WorkerGenerationState.SERVING)
+    return ChildProcesses([*slots, *workers], [first_generation])

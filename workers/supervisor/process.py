@@ -221,7 +221,7 @@ class Supervisor:
         rest.
         """
 
-        def turn_of(slot: ChildSlot) -> int:
+        def start_order(slot: ChildSlot) -> int:
             return (
                 0
                 if slot.spec.starts_before_workers
@@ -230,7 +230,7 @@ class Supervisor:
                 else 2
             )
 
-        for slot in sorted(self.slots, key=turn_of):
+        for slot in sorted(self.slots, key=start_order):
             self._spawn(slot)
 
     def _run_iteration(self) -> None:
@@ -289,17 +289,17 @@ class Supervisor:
         if self._failed_iterations:
             return PAUSE_AFTER_LOOP_ERROR_S
         now = self._system_calls.now()
-        due = [self._heartbeats_checked_at + HEARTBEAT_CHECK_INTERVAL_S]
-        due += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
+        deadlines = [self._heartbeats_checked_at + HEARTBEAT_CHECK_INTERVAL_S]
+        deadlines += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
         if self.lifecycle.stage_deadline is not None:
-            due.append(self.lifecycle.stage_deadline)
+            deadlines.append(self.lifecycle.stage_deadline)
         if self.lifecycle.stage is SupervisorStage.DRAINING:
-            due.append(now + WORKER_DRAIN_POLL_INTERVAL_S)
+            deadlines.append(now + WORKER_DRAIN_POLL_INTERVAL_S)
         if self.lifecycle.stage is SupervisorStage.RUNNING:
-            due.append(self.reload_scheduler.next_deadline(now))
+            deadlines.append(self.reload_scheduler.next_deadline(now))
         if self.resources.log_output.sink.has_backlog:
-            due.append(now + LOG_FLUSH_INTERVAL_S)
-        return max(0.0, min(due) - now)
+            deadlines.append(now + LOG_FLUSH_INTERVAL_S)
+        return max(0.0, min(deadlines) - now)
 
     # Signals
 
@@ -391,7 +391,7 @@ class Supervisor:
         self.resources.tables.process_table.release_row(slot.row)
         # it may have died just before waking the reader of its messages
         self.resources.wake_all_children()
-        lived_s = now - slot.started_at
+        uptime_s = now - slot.started_at
         record_child_failure(exit, slot, now)
         if not stopping:
             slot.respawn_at = now  # remains in effect if the code below fails
@@ -402,7 +402,7 @@ class Supervisor:
                 "process replaced" if slot.pid else "process ended",
                 what=slot.process_title,
                 ended=exit,
-                lived_s=round(lived_s, 3),
+                lived_s=round(uptime_s, 3),
                 wait_s=decision.delay_s,
             )
         elif isinstance(
@@ -499,9 +499,9 @@ class Supervisor:
             self.lifecycle.stage = SupervisorStage.RUNNING
 
     def _startup_log_fields(self) -> dict[str, object]:
-        listens = self.resources.config.listen.by_transport.items()
+        listeners = self.resources.config.listen.by_transport.items()
         return {
-            **{name: ",".join(map(str, endpoints)) for name, endpoints in listens if endpoints},
+            **{name: ",".join(map(str, endpoints)) for name, endpoints in listeners if endpoints},
             "workers": len(self.generations.serving.slots),
             "registered": self.resources.tables.location.count_aors_and_bindings()[0],
             "capacity": self.resources.tables.location.capacity,
@@ -511,21 +511,21 @@ class Supervisor:
 
     def _check_heartbeats(self, now: float) -> None:
         """Check the children's heartbeats for hung or slow processes."""
-        asleep_s = now - self._heartbeats_checked_at
-        if asleep_s < HEARTBEAT_CHECK_INTERVAL_S:
+        elapsed_s = now - self._heartbeats_checked_at
+        if elapsed_s < HEARTBEAT_CHECK_INTERVAL_S:
             return
         self._heartbeats_checked_at = now
         self.resources.tables.process_table.record_heartbeat(0, int(now * 1_000))
         hang_s = self.resources.config.workers.hang_seconds
         # the machine was suspended, so missed heartbeats do not count
-        suspended = asleep_s > HEARTBEAT_CHECK_INTERVAL_S + hang_s / 2
+        was_suspended = elapsed_s > HEARTBEAT_CHECK_INTERVAL_S + hang_s / 2
         for slot in self.slots:
             if not slot.pid:
                 continue
             last_heartbeat_at = self.resources.tables.process_table.read_row(
                 slot.row
             ).last_heartbeat_at
-            if suspended or last_heartbeat_at != slot.last_heartbeat_value:
+            if was_suspended or last_heartbeat_at != slot.last_heartbeat_value:
                 slot.last_heartbeat_value, slot.heartbeat_at = last_heartbeat_at, now
                 slot.is_slow_heartbeat_logged = False
             self._kill_child_if_hung(
@@ -583,11 +583,11 @@ class Supervisor:
             self._announce_lifecycle_stage(now)
         if self.lifecycle.stage is not SupervisorStage.STOPPING:
             return
-        living = [slot for slot in self.slots if slot.pid]
-        if not living:
+        running = [slot for slot in self.slots if slot.pid]
+        if not running:
             self._finish_shutdown()
         elif self.lifecycle.stage_deadline is not None and now >= self.lifecycle.stage_deadline:
-            for slot in living:
+            for slot in running:
                 self._system_calls.kill(slot.pid, signal.SIGKILL)
             self.lifecycle.stage_deadline = None  # the kernel does the rest
 

@@ -85,7 +85,7 @@ class ReloadProcedure:
     def _validate(self) -> ProcedureGenerator[ConfigRevision]:
         """Validate the configuration files in a separate process and return the new revision."""
         resources = self.resources
-        work = partial(
+        validate = partial(
             validate_config_files,
             resources.config_reload_state,
             resources.config,
@@ -93,7 +93,7 @@ class ReloadProcedure:
             resources.child_nice_value,
         )
         exit, lines = yield from self.validation_process.run(
-            work, VALIDATION_TIMEOUT_S, LOW_PRIORITY_VALIDATION_TIME_S
+            validate, VALIDATION_TIMEOUT_S, LOW_PRIORITY_VALIDATION_TIME_S
         )
         if exit.code == EXIT_OUT_OF_MEMORY:
             raise SipherdError("not enough memory to validate the configuration")
@@ -132,23 +132,29 @@ class ReloadProcedure:
         )
         if reason := self._rejection_reason(replaces_workers):
             raise SipherdError(reason)
-        if late := self._unprepared_process_names(replaces_workers):
-            raise SipherdError(f"{late} did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s")
+        if unprepared := self._unprepared_process_names(replaces_workers):
+            raise SipherdError(
+                f"{unprepared} did not respond within {RELOAD_PREPARE_TIMEOUT_S:.0f} s"
+            )
 
     def _rejection_reason(self, replaces_workers: bool) -> str:
         """Return why a process could not apply the new configuration, or "" if none failed."""
         if replaces_workers and self.generations.starting_generation is None:
             return f"new workers: {self.generations.new_generation_abort_reason}"
-        refused = self._process_names_with_prepare_result(False)
-        return f"{refused} cannot apply the configuration: see its log message" if refused else ""
+        rejecting = self._process_names_with_prepare_result(False)
+        return (
+            f"{rejecting} cannot apply the configuration: see its log message" if rejecting else ""
+        )
 
     def _unprepared_process_names(self, replaces_workers: bool) -> str:
         """Return the names of the processes that have not yet prepared for the new configuration.
 
         The result is "" if all of them have.
         """
-        waits = replaces_workers and not self.generations.is_new_generation_ready
-        return self._process_names_with_prepare_result(None) or ("the new workers" if waits else "")
+        awaits_workers = replaces_workers and not self.generations.is_new_generation_ready
+        return self._process_names_with_prepare_result(None) or (
+            "the new workers" if awaits_workers else ""
+        )
 
     def _process_names_with_prepare_result(self, vote: bool | None) -> str:
         """Return the comma-separated names of the processes whose vote on the reload is `vote`.
@@ -168,7 +174,7 @@ class ReloadProcedure:
 
     def _commit(self, revision: ConfigRevision, replaces_workers: bool) -> bool:
         resources = self.resources
-        old, changes_policy = (
+        old_config, changes_policy = (
             resources.config,
             not is_same_policy_bytecode(resources.policy_bytecode, revision.policy_bytecode),
         )
@@ -180,7 +186,9 @@ class ReloadProcedure:
         resources.systemd_notifier.notify_ready(
             f"running, edition {resources.config_reload_state.committed_revision_number}"
         )
-        changed = [f"{section}.{name}" for section, name in changed_settings(old, revision.config)]
+        changed = [
+            f"{section}.{name}" for section, name in changed_settings(old_config, revision.config)
+        ]
         if omitted := changed[MAX_REPORTED_SETTING_CHANGES:]:
             changed[MAX_REPORTED_SETTING_CHANGES:] = [f"{len(omitted)} more"]
         summary = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
@@ -254,7 +262,7 @@ def load_config_revision(running_config: Config, running_bytecode: bytes) -> Con
     """Load and validate the configuration and the policy; raise `ConfigError` with all errors."""
     config = load_config(running_config.path)
     if errors := restart_required_errors(restart_only_settings(running_config), config):
-        raise ConfigError([f"{config.path}: {sentence}." for sentence in errors])
+        raise ConfigError([f"{config.path}: {message}." for message in errors])
     file = config.routing.script
     code = compile_script(file)
     script = run_script(code, file)
@@ -263,8 +271,10 @@ def load_config_revision(running_config: Config, running_bytecode: bytes) -> Con
     lint_errors = lint_script(code, script, file, config)
     # an unchanged policy may keep its existing lint errors
     if lint_errors and marshal.loads(code) == marshal.loads(running_bytecode):
-        known = lint_script(code, script, file, running_config)
-        lint_errors = [lint_error for lint_error in lint_errors if lint_error not in known]
+        existing_errors = lint_script(code, script, file, running_config)
+        lint_errors = [
+            lint_error for lint_error in lint_errors if lint_error not in existing_errors
+        ]
     if lint_errors:
         raise ConfigError(lint_errors)
     script.run_self_test()

@@ -77,8 +77,8 @@ class LogOutput:
         the output destination.
         """
         settings = config.log
-        page, sink = SharedLogLevels(settings.level), LogSink(settings.file)
-        return cls(page, LogPipe(), sink, settings.format == "json")
+        log_levels, sink = SharedLogLevels(settings.level), LogSink(settings.file)
+        return cls(log_levels, LogPipe(), sink, settings.format == "json")
 
     def create_supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to stderr or the log file."""
@@ -90,10 +90,10 @@ class LogOutput:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
 
         def write(line: bytes) -> bool:
-            taken = self.pipe.write(line)
-            if not taken:
+            is_written = self.pipe.write(line)
+            if not is_written:
                 count_dropped()
-            return taken
+            return is_written
 
         return Log(
             LoggerSettings(slot.process_title, slot.row, self.is_json), self.log_levels, write
@@ -185,9 +185,9 @@ class SupervisorResources:
         """Create the eventfd through which the supervisor tells a child process to stop, and store
         it in `slot`.
         """
-        old, slot.stop_fd = slot.stop_fd, -1
-        if old >= 0:
-            os.close(old)
+        old_fd, slot.stop_fd = slot.stop_fd, -1
+        if old_fd >= 0:
+            os.close(old_fd)
         slot.stop_fd = _eventfd()
 
     def read_ready_pids(self, ready_pids: set[int]) -> None:
@@ -206,9 +206,12 @@ class SupervisorResources:
                 except BlockingIOError:
                     return
             has_more = self._readiness_buffer_unread_bytes == len(self._readiness_pipe_buffer)
-            starts = range(0, self._readiness_buffer_unread_bytes, _PID_STRUCT.size)
+            offsets = range(0, self._readiness_buffer_unread_bytes, _PID_STRUCT.size)
             ready_pids.update(
-                [_PID_STRUCT.unpack_from(self._readiness_pipe_buffer, start)[0] for start in starts]
+                [
+                    _PID_STRUCT.unpack_from(self._readiness_pipe_buffer, start)[0]
+                    for start in offsets
+                ]
             )
             self._readiness_buffer_unread_bytes = 0
 
@@ -271,14 +274,14 @@ class SupervisorResources:
         os.close(self.liveness_pipe[1])
         os.close(self.readiness_pipe[0])
         self.log_output.pipe.close_read_end_in_child()
-        for other in siblings:
-            if other is not slot and other.stop_fd >= 0:
-                os.close(other.stop_fd)
+        for sibling in siblings:
+            if sibling is not slot and sibling.stop_fd >= 0:
+                os.close(sibling.stop_fd)
         now = int(time.time())
         self.tables.process_table.claim_row(
             slot.row, os.getpid(), slot.process_title, now, VERSION, PROGRAM_DIRECTORY
         )
-        own = self.tables.process_table.counters(slot.row)
+        process_counters = self.tables.process_table.counters(slot.row)
         generation = next(item for item in generations if slot.generation in {0, item.number})
         sockets, neighbours = (
             self._worker_socket_fds(slot, generation, 0),
@@ -310,7 +313,7 @@ class SupervisorResources:
             supervisor_liveness_fd=self.liveness_pipe[0],
             secret=self.secret,
             log=self.log_output.create_child_log(
-                slot, partial(own.add, counters.LOG_LINES_DROPPED)
+                slot, partial(process_counters.add, counters.LOG_LINES_DROPPED)
             ),
             log_levels=self.log_output.log_levels,
             config_reload_state=self.config_reload_state,
@@ -376,13 +379,17 @@ def _map_listeners_to_old_workers(
     The result maps each older worker's index to a tuple. Item N of the tuple is that worker's
     number for listener N of `generation`, or -1 if that worker does not listen on the address.
     """
-    found: dict[int, tuple[int, ...]] = {}
+    listener_maps: dict[int, tuple[int, ...]] = {}
     for older in generations:
         if older.number < generation.number:
-            numbers = {endpoint: number for number, endpoint in enumerate(older.endpoints)}
-            known = tuple(numbers.get(endpoint, -1) for endpoint in generation.endpoints)
-            found |= {slot.index: known for slot in older.slots}
-    return found
+            id_by_endpoint = {
+                endpoint: listener_id for listener_id, endpoint in enumerate(older.endpoints)
+            }
+            listener_ids = tuple(
+                id_by_endpoint.get(endpoint, -1) for endpoint in generation.endpoints
+            )
+            listener_maps |= {slot.index: listener_ids for slot in older.slots}
+    return listener_maps
 
 
 def _open_socket_groups(
@@ -402,12 +409,12 @@ def _open_socket_groups(
     for host in config.listen.hosts:
         if not is_local_address(host):
             log.notice("address is not on this machine yet", address=host)
-    granted = min(group.receive_buffer_bytes for group in groups.values())
-    if granted < receive_buffer:
+    granted_bytes = min(group.receive_buffer_bytes for group in groups.values())
+    if granted_bytes < receive_buffer:
         log.warning(
             "small receive buffer",
             wanted=receive_buffer,
-            granted=granted,
+            granted=granted_bytes,
             remedy=f"sysctl -w net.core.rmem_max={receive_buffer}",
         )
     return groups

@@ -60,18 +60,20 @@ def decide_restart(
     if _was_killed_externally(exit, slot) and slot.ready_at is not None:
         # an external kill does not suggest that the next process will fail
         return RestartChildDecision(0.0)
-    recent = 1 + sum(1 for at in slot.failures if now - at <= CRASH_COUNT_WINDOW_S)
-    if not slot.was_ever_ready and recent > MAX_RESTARTS_BEFORE_BACKOFF:
+    recent_failures = 1 + sum(
+        1 for failed_at in slot.failures if now - failed_at <= CRASH_COUNT_WINDOW_S
+    )
+    if not slot.was_ever_ready and recent_failures > MAX_RESTARTS_BEFORE_BACKOFF:
         return StopServerDecision(
-            f"{slot.process_title} exited {recent} times during startup: {exit}"
+            f"{slot.process_title} exited {recent_failures} times during startup: {exit}"
         )
-    free = _max_restarts_before_backoff(exit, slot)
-    if recent <= free:
+    max_immediate = _max_restarts_before_backoff(exit, slot)
+    if recent_failures <= max_immediate:
         return RestartChildDecision(0.0)
     return RestartChildDecision(
         min(
             MAX_RESTART_DELAY_S,
-            FIRST_RESTART_DELAY_S * 2.0 ** (_consecutive_failure_count(slot, now) - free),
+            FIRST_RESTART_DELAY_S * 2.0 ** (_consecutive_failure_count(slot, now) - max_immediate),
         )
     )
 
@@ -105,9 +107,9 @@ def _consecutive_failure_count(slot: ChildSlot, now: float) -> int:
 
     A long enough period without a failure resets the count.
     """
-    streak, later = 1, now
-    for at in reversed(slot.failures):
-        if later - at > CRASH_COUNT_WINDOW_S + MAX_RESTART_DELAY_S:
+    streak, next_failure_at = 1, now
+    for failed_at in reversed(slot.failures):
+        if next_failure_at - failed_at > CRASH_COUNT_WINDOW_S + MAX_RESTART_DELAY_S:
             break
-        streak, later = streak + 1, at
+        streak, next_failure_at = streak + 1, failed_at
     return streak

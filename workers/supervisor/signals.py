@@ -121,8 +121,8 @@ class SupervisorPoller:
                     self._buffered_bytes = os.readv(self.signal_fd, [self._siginfo_buffer])
                 except BlockingIOError:
                     return
-            starts = range(0, self._buffered_bytes, _SIGINFO_BYTES)
+            offsets = range(0, self._buffered_bytes, _SIGINFO_BYTES)
             signal_numbers.extend(
-                [struct.unpack_from("=I", self._siginfo_buffer, start)[0] for start in starts]
+                [struct.unpack_from("=I", self._siginfo_buffer, start)[0] for start in offsets]
             )
             self._buffered_bytes = 0

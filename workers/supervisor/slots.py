@@ -45,8 +45,8 @@ class ChildSlot:
     @property
     def is_in_restart_backoff(self) -> bool:
         """True if this child process has failed and its restart is being delayed."""
-        failed = len(self.failures) > 0 and self.failures[-1] >= self.started_at
-        return failed and self.respawn_at is not None
+        has_failed = len(self.failures) > 0 and self.failures[-1] >= self.started_at
+        return has_failed and self.respawn_at is not None
 
     @property
     def process_title(self) -> str:

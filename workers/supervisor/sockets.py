@@ -77,29 +77,31 @@ def open_socket_group(
     `systemd_fds` holds sockets that systemd has preserved from the previous run. They are reused,
     so that their queued datagrams are not lost.
     """
-    opened: list[socket.socket] = []
+    sockets: list[socket.socket] = []
     try:
         for fd in systemd_fds:
-            opened.append(_adopt_socket(fd, endpoint))
-        if not opened:
+            sockets.append(_adopt_socket(fd, endpoint))
+        if not sockets:
             _check_address_free(endpoint)
-        while len(opened) < count:
-            opened.append(_open_bound_socket(endpoint, receive_buffer))
-        granted = opened[0].getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
+        while len(sockets) < count:
+            sockets.append(_open_bound_socket(endpoint, receive_buffer))
+        granted_bytes = sockets[0].getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
     except OSError as error:
-        for item in opened:
-            item.close()
+        for sock in sockets:
+            sock.close()
         raise SocketError(describe_bind_error(f"udp {endpoint}", error)) from None
-    return ReuseportSocketGroup(endpoint, [item.detach() for item in opened], granted, len(opened))
+    return ReuseportSocketGroup(
+        endpoint, [sock.detach() for sock in sockets], granted_bytes, len(sockets)
+    )
 
 
 def adopt_inherited_socket_group(endpoint: Endpoint, fds: Sequence[int]) -> ReuseportSocketGroup:
     """Build a `ReuseportSocketGroup` from descriptors inherited in an upgrade."""
-    granted = 0
+    granted_bytes = 0
     for fd in fds:
         with _adopt_socket(os.dup(fd), endpoint) as member:
-            granted = member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
-    return ReuseportSocketGroup(endpoint, list(fds), granted, len(fds))
+            granted_bytes = member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
+    return ReuseportSocketGroup(endpoint, list(fds), granted_bytes, len(fds))
 
 
 def _adopt_socket(fd: int, endpoint: Endpoint) -> socket.socket:

@@ -81,11 +81,14 @@ def build_steering_program(
             BPF_LET_KERNEL_CHOOSE_SOCKET,
         ]
     code += [(bpf.SET_INDEX, 0, 0, CALL_ID_SEARCH_START_OFFSET - CALL_ID_SEARCH_STRIDE_BYTES)]
-    for search, bytes_long in (
+    for search, search_bytes in (
         ("first", limits.max_bytes_from_start - CALL_ID_SEARCH_START_OFFSET),
         ("second", limits.max_bytes_after_false_match),
     ):
-        code += [*_bpf_search_call_id_header(search, bytes_long), *_bpf_check_call_id_header_name()]
+        code += [
+            *_bpf_search_call_id_header(search, search_bytes),
+            *_bpf_check_call_id_header_name(),
+        ]
     code += [BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(limits.max_call_id_bytes)]
     code += [(bpf.AND, 0, 0, SHARD_COUNT - 1), (bpf.MODULO, 0, 0, worker_count)]
     return _resolve_bpf_jump_labels([*code, (bpf.RETURN_ACCUMULATOR, 0, 0, 0)])
@@ -101,19 +104,19 @@ def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[Instructio
     for block in range(search_bytes // CALL_ID_SEARCH_BLOCK_BYTES):
         code += [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.SUBTRACT_INDEX, 0, 0, 0)]
         # a load past the end makes the program return 0
-        enough = (
+        min_length = (
             CALL_ID_SEARCH_STRIDE_BYTES + CALL_ID_SEARCH_BLOCK_BYTES + len(CALL_ID_HEADER_PREFIX)
         )
-        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), BPF_LET_KERNEL_CHOOSE_SOCKET]
-        found = f"{label} {block}"
+        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, min_length), BPF_LET_KERNEL_CHOOSE_SOCKET]
+        match_label = f"{label} {block}"
         for _ in range(CALL_ID_SEARCH_BLOCK_BYTES // CALL_ID_SEARCH_STRIDE_BYTES):
             code += [
                 *_bpf_advance_offset(CALL_ID_SEARCH_STRIDE_BYTES),
                 (bpf.LOAD_AT_INDEX, 0, 0, 0),
             ]
-            code += [(bpf.JUMP_IF_EQUAL, found, 0, word) for word in CALL_ID_HEADER_BPF_WORDS]
+            code += [(bpf.JUMP_IF_EQUAL, match_label, 0, word) for word in CALL_ID_HEADER_BPF_WORDS]
         # conditional jumps reach at most 255 instructions
-        code += [(bpf.JUMP, 0, 0, 1), found, (bpf.JUMP, 0, 0, label)]
+        code += [(bpf.JUMP, 0, 0, 1), match_label, (bpf.JUMP, 0, 0, label)]
     return [*code, BPF_LET_KERNEL_CHOOSE_SOCKET, label]
 
 
@@ -135,17 +138,20 @@ def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
     "hash".
     """
     code: list[InstructionOrLabel] = []
-    for at, item in enumerate(CALL_ID_HEADER_BPF_WORDS):
-        others = 5 * (len(CALL_ID_HEADER_BPF_WORDS) - at - 1)
+    for offset, word in enumerate(CALL_ID_HEADER_BPF_WORDS):
+        skip_count = 5 * (len(CALL_ID_HEADER_BPF_WORDS) - offset - 1)
         code += [
-            (bpf.JUMP_IF_EQUAL, 0, 4, item),
-            *_bpf_advance_offset(-at),
-            (bpf.JUMP, 0, 0, others),
+            (bpf.JUMP_IF_EQUAL, 0, 4, word),
+            *_bpf_advance_offset(-offset),
+            (bpf.JUMP, 0, 0, skip_count),
         ]
     parts = (0, 4, len(CALL_ID_HEADER_PREFIX) - BPF_WORD_BYTES)
-    for left, at in zip((4, 2, 0), parts, strict=True):
-        part = bpf.bpf_word(CALL_ID_HEADER_PREFIX[at : at + BPF_WORD_BYTES])
-        code += [(bpf.LOAD_AT_INDEX, 0, 0, at), (bpf.JUMP_IF_EQUAL, 0, left + 1, part)]
+    for remaining_instructions, offset in zip((4, 2, 0), parts, strict=True):
+        part = bpf.bpf_word(CALL_ID_HEADER_PREFIX[offset : offset + BPF_WORD_BYTES])
+        code += [
+            (bpf.LOAD_AT_INDEX, 0, 0, offset),
+            (bpf.JUMP_IF_EQUAL, 0, remaining_instructions + 1, part),
+        ]
     return [*code, (bpf.JUMP, 0, 0, "hash")]
 
 
@@ -155,13 +161,13 @@ def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
         (bpf.STORE_INDEX, 0, 0, BPF_CELL_HEADER_OFFSET),
         (bpf.SET_INDEX, 0, 0, FNV_OFFSET_BASIS),
     ]
-    for at in range(0, max_bytes, BPF_WORD_BYTES):
+    for offset in range(0, max_bytes, BPF_WORD_BYTES):
         code += [
             (bpf.STORE_INDEX, 0, 0, BPF_CELL_CALL_ID_HASH),
             (bpf.LOAD_INDEX, 0, 0, BPF_CELL_HEADER_OFFSET),
         ]
         code += [
-            (bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_HEADER_PREFIX) + at),
+            (bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_HEADER_PREFIX) + offset),
             (bpf.STORE, 0, 0, BPF_CELL_CALL_ID_BYTES),
         ]
         code += [(bpf.LOAD_INDEX, 0, 0, BPF_CELL_CALL_ID_HASH)]
@@ -187,19 +193,19 @@ def _resolve_bpf_jump_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Ins
     instructions.
     """
     label_offsets: dict[str, int] = {}
-    plain: list[tuple[int, int | str, int, int | str]] = []
+    instructions: list[tuple[int, int | str, int, int | str]] = []
     for line in code:
         if isinstance(line, str):
-            label_offsets[line] = len(plain)
+            label_offsets[line] = len(instructions)
         else:
-            plain.append(line)
+            instructions.append(line)
 
-    def distance(to: int | str, at: int) -> int:
-        return label_offsets[to] - at - 1 if isinstance(to, str) else to
+    def distance(target: int | str, index: int) -> int:
+        return label_offsets[target] - index - 1 if isinstance(target, str) else target
 
     return [
-        (operation, distance(true, at), false, distance(operand, at))
-        for at, (operation, true, false, operand) in enumerate(plain)
+        (operation, distance(jump_true, index), jump_false, distance(operand, index))
+        for index, (operation, jump_true, jump_false, operand) in enumerate(instructions)
     ]
 
 

@@ -27,8 +27,8 @@ class SystemCalls(Protocol):
     def now(self) -> float:
         """Return the monotonic time in seconds."""
 
-    def fork(self, child: Callable[[], int]) -> int:
-        """Fork a process that runs `child` and exits with its result; return the PID."""
+    def fork(self, child_main: Callable[[], int]) -> int:
+        """Fork a process that runs `child_main` and exits with its result; return the PID."""
 
     def kill(self, pid: int, signal_number: int) -> None:
         """Send a signal to a process; do nothing if the process has already exited."""
@@ -55,8 +55,8 @@ class RealSystemCalls:
         self.now = time.monotonic
         self.restore_normal_priority = priority.use_normal_scheduling
 
-    def fork(self, child: Callable[[], int]) -> int:
-        """Fork a process that runs `child` and exits if its parent does; return the PID.
+    def fork(self, child_main: Callable[[], int]) -> int:
+        """Fork a process that runs `child_main` and exits if its parent does; return the PID.
 
         The new process waits until the parent confirms that it knows the PID. `os.fork` can create
         the process and then fail to allocate memory for its return value. Without the confirmation,
@@ -70,7 +70,7 @@ class RealSystemCalls:
                 os.write(ack_write_fd, b"1")
             else:
                 os.close(ack_write_fd)
-                status = _run_child_once_parent_confirms(ack_read_fd, child, parent)
+                status = _run_child_once_parent_confirms(ack_read_fd, child_main, parent)
         finally:
             if pid == 0:
                 os._exit(status)  # on any exception too: never unwind into the parent's frames
@@ -89,26 +89,26 @@ class RealSystemCalls:
         """
         while True:
             try:
-                found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                wait_result = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             except ChildProcessError:
                 return
-            if found is None:
+            if wait_result is None:
                 return
-            if found.si_code == os.CLD_EXITED:
-                exits.append(ProcessExit(found.si_pid, found.si_status))
+            if wait_result.si_code == os.CLD_EXITED:
+                exits.append(ProcessExit(wait_result.si_pid, wait_result.si_status))
             else:
-                exits.append(ProcessExit(found.si_pid, None, found.si_status))
-            os.waitpid(found.si_pid, os.WNOHANG)  # reap only after the exit has been recorded
+                exits.append(ProcessExit(wait_result.si_pid, None, wait_result.si_status))
+            os.waitpid(wait_result.si_pid, os.WNOHANG)  # reap only after the exit has been recorded
 
 
-def _run_child_once_parent_confirms(ack_fd: int, child: Callable[[], int], parent: int) -> int:
+def _run_child_once_parent_confirms(ack_fd: int, child_main: Callable[[], int], parent: int) -> int:
     ack = os.read(ack_fd, 1)
     os.close(ack_fd)
     if not ack:
         return _CRASH_EXIT_STATUS
     signals.die_with_parent(parent)
     try:
-        return child()
+        return child_main()
     except BaseException:  # noqa: BLE001 - here ends everything that it has
         traceback.print_exc()
     return _CRASH_EXIT_STATUS

@@ -44,9 +44,9 @@ class SystemdNotifier:
     def from_environment(cls, environment: MutableMapping[str, str]) -> SystemdNotifier:
         """Create the client from systemd's environment variables, and hide them from children."""
         address = environment.pop("NOTIFY_SOCKET", "")
-        watched = environment.pop("WATCHDOG_PID", "") in ("", str(os.getpid()))
+        is_watched = environment.pop("WATCHDOG_PID", "") in ("", str(os.getpid()))
         period = environment.pop("WATCHDOG_USEC", "0")
-        return cls(address, int(period) / 1e6 if watched and period.isdigit() else 0.0)
+        return cls(address, int(period) / 1e6 if is_watched and period.isdigit() else 0.0)
 
     def notify_ready(self, status: str) -> None:
         """Send READY=1 with a status text, after start-up or after a reload."""
@@ -90,18 +90,18 @@ def take_systemd_fds(environment: MutableMapping[str, str]) -> dict[str, list[in
     """Take ownership of the descriptors passed by systemd and return them by name."""
     pid, count = environment.pop("LISTEN_PID", ""), environment.pop("LISTEN_FDS", "")
     names = environment.pop("LISTEN_FDNAMES", "").split(":")
-    found: dict[str, list[int]] = {}
+    fds_by_name: dict[str, list[int]] = {}
     if pid != str(os.getpid()) or not count.isdigit():
-        return found
-    for number in range(int(count)):
-        fd = SD_LISTEN_FDS_START + number
+        return fds_by_name
+    for index in range(int(count)):
+        fd = SD_LISTEN_FDS_START + index
         os.set_inheritable(fd, False)
-        found.setdefault(names[number] if number < len(names) else "", []).append(fd)
-    return found
+        fds_by_name.setdefault(names[index] if index < len(names) else "", []).append(fd)
+    return fds_by_name
 
 
 def close_unused_fds(fds: Mapping[str, list[int]]) -> None:
     """Close the descriptors passed by systemd that are not needed."""
-    for item in fds.values():
-        for fd in item:
+    for fd_list in fds.values():
+        for fd in fd_list:
             os.close(fd)

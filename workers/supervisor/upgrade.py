@@ -99,9 +99,9 @@ class LiveUpgradeProcedure:
         return parse_dry_run_result(exit, lines)
 
     def _build_upgrade_state(self) -> UpgradeState:
-        staying = [*self.generations.draining, self.generations.serving]
+        generations = [*self.generations.draining, self.generations.serving]
         return build_upgrade_state(
-            self.resources, ChildProcesses(self.slots, staying), self.is_reload_pending()
+            self.resources, ChildProcesses(self.slots, generations), self.is_reload_pending()
         )
 
     # -- the new version ---------------------------------------------------------------------------
@@ -119,22 +119,22 @@ class LiveUpgradeProcedure:
             resources.log.error("upgrade failed", reason=history.rollback_reason, version=VERSION)
             self._increment_counter(counters.UPGRADES_FAILED)
             history.rollback_reason = ""
-        before = history.rollback_target
+        previous = history.rollback_target
         try:
             yield from self._replace_all_children()
-            if before is not None:
+            if previous is not None:
                 resources.log.notice(
                     "upgraded",
                     version=VERSION,
-                    before=before.command.version,
+                    before=previous.command.version,
                     folder=PROGRAM_DIRECTORY,
                 )
                 self._increment_counter(counters.UPGRADES)
         except SipherdError as error:
             yield from self._roll_back(history.inherited_upgrade_state, str(error))
         history.inherited_upgrade_state = None
-        if before is not None:
-            os.close(before.revision_board_fd)
+        if previous is not None:
+            os.close(previous.revision_board_fd)
             # the previous version, which may have needed it, cannot return
             unset_pure_python_env_var()
             resources.systemd_notifier.notify_ready(f"running, version {VERSION}")
@@ -145,9 +145,9 @@ class LiveUpgradeProcedure:
         Roles that are new in this version start first, because they replace nothing. Then come the
         workers, as one generation, and then the other children one at a time.
         """
-        while left := [slot for slot in self.slots if not self._is_child_upgrade_done(slot)]:
+        while remaining := [slot for slot in self.slots if not self._is_child_upgrade_done(slot)]:
             slot = min(
-                left,
+                remaining,
                 key=lambda slot: (not self._child_runs_current_version(slot), not slot.generation),
             )
             if slot.generation and not self._child_runs_current_version(slot):
@@ -165,12 +165,12 @@ class LiveUpgradeProcedure:
         That is the case if it already runs the new version, is exiting, or is a streams process.
         Streams processes are not replaced, because all phones would have to reconnect.
         """
-        stays = (
+        is_done = (
             slot.ready_at is not None
             if self._child_runs_current_version(slot)
             else slot.role == STREAMS_ROLE
         )
-        return stays or slot.is_expected_to_exit
+        return is_done or slot.is_expected_to_exit
 
     def _replace_workers(self) -> ProcedureGenerator[None]:
         """Replace the workers with a new generation of the configured size."""
@@ -212,20 +212,20 @@ class LiveUpgradeProcedure:
         """Undo a failed live upgrade by exec'ing the previous program version. Return only if that
         is impossible.
         """
-        log, before = self.resources.log, received_state.rollback_target
+        log, previous = self.resources.log, received_state.rollback_target
         failure = f"version {VERSION}: {reason}"
         try:
-            if before is None:  # this is already the rolled-back version
+            if previous is None:  # this is already the rolled-back version
                 raise SipherdError(reason)
             log.error("rolling back upgrade", reason=reason, version=VERSION)
-            program = before.command
+            program = previous.command
             state = build_rollback_state(self._build_upgrade_state(), received_state, failure)
             version = yield from self._dry_run(program, state, ROLLBACK_DRY_RUN_TIMEOUT_S)
             if version != program.version:
                 raise SipherdError(f"{program} has been replaced by version {version}")
-            known = {child.role for child in received_state.children}
+            previous_roles = {child.role for child in received_state.children}
             for slot in self.slots:
-                if slot.pid and slot.role not in known:
+                if slot.pid and slot.role not in previous_roles:
                     self.validation_process.system.kill(slot.pid, signal.SIGKILL)
                     # the previous version does not know this slot
                     self.resources.tables.process_table.release_row(slot.row)
@@ -254,11 +254,11 @@ def parse_dry_run_result(exit: ProcessExit, lines: list[str]) -> str:
     """Return the program version that an upgrade's dry run reported; raise `SipherdError` if the
     dry run failed.
     """
-    last = lines[-1] if lines else "no output"
+    last_line = lines[-1] if lines else "no output"
     if exit.code != 0:
-        raise SipherdError(f"{last[-MAX_ERROR_MESSAGE_CHARS:]} ({exit})")
+        raise SipherdError(f"{last_line[-MAX_ERROR_MESSAGE_CHARS:]} ({exit})")
     try:
-        return str(orjson.loads(last)["version"])
+        return str(orjson.loads(last_line)["version"])
     except (orjson.JSONDecodeError, KeyError, TypeError):
         raise SipherdError("it does not support in-place upgrades") from None
 

@@ -53,11 +53,11 @@ def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
     That is its command line, its configuration, and the shared memory through which its processes
     coordinate reloads.
     """
-    edition = ConfigRevision(resources.config, resources.policy_bytecode)
+    revision = ConfigRevision(resources.config, resources.policy_bytecode)
     return PreviousProgram(
         program_number=resources.live_upgrade_history.current_program_number,
         command=resources.live_upgrade_history.resolved_command,
-        config_revision=base64.b64encode(edition.to_bytes()).decode(),
+        config_revision=base64.b64encode(revision.to_bytes()).decode(),
         revision_board_fd=resources.config_reload_state.fd,
     )
 
@@ -126,7 +126,7 @@ def adopt_inherited_resources(
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
     log_output = _adopt_log_output(config, upgrade_state)
     log = log_output.create_supervisor_log()
-    board, script = _adopt_config_revision(config, upgrade_state)
+    reload_state, script = _adopt_config_revision(config, upgrade_state)
     return SupervisorResources(
         config=config,
         log_output=log_output,
@@ -144,7 +144,7 @@ def adopt_inherited_resources(
         child_nice_value=upgrade_state.nice,
         readiness_pipe=upgrade_state.pipes["ready"],
         policy_bytecode=script,
-        config_reload_state=board,
+        config_reload_state=reload_state,
         systemd_notifier=systemd_notifier,
         live_upgrade_history=LiveUpgradeHistory.from_upgrade_state(upgrade_state),
     )
@@ -163,13 +163,15 @@ def _adopt_config_revision(
         return SharedConfigReloadState(
             fd=upgrade_state.restored_program.revision_board_fd
         ), decode_saved_config_revision(upgrade_state.restored_program).policy_bytecode
-    board = SharedConfigReloadState(first=upgrade_state.revision_number + 1)
+    reload_state = SharedConfigReloadState(first=upgrade_state.revision_number + 1)
     if upgrade_state.rollback_target is not None:
         previous_board = SharedConfigReloadState(fd=upgrade_state.rollback_target.revision_board_fd)
         # some old children run on for long, with their current revision
         for child in upgrade_state.children:
-            board.set_active_revision(child.row, previous_board.get_active_revision(child.row))
-    return board, compile_script(config.routing.script)
+            reload_state.set_active_revision(
+                child.row, previous_board.get_active_revision(child.row)
+            )
+    return reload_state, compile_script(config.routing.script)
 
 
 def decode_saved_config_revision(program: PreviousProgram) -> ConfigRevision:
@@ -181,9 +183,11 @@ def decode_saved_config_revision(program: PreviousProgram) -> ConfigRevision:
 
 
 def _adopt_log_output(config: Config, upgrade_state: UpgradeState) -> LogOutput:
-    page = SharedLogLevels(fd=upgrade_state.files[LOG_LEVELS_FD_STATE_KEY])
+    log_levels = SharedLogLevels(fd=upgrade_state.files[LOG_LEVELS_FD_STATE_KEY])
     sink = LogSink(config.log.file, upgrade_state.log_backlog.encode("latin-1"))
-    return LogOutput(page, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json")
+    return LogOutput(
+        log_levels, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json"
+    )
 
 
 def _adopt_mailbox(upgrade_state: UpgradeState, name: str) -> Mailbox | None:
@@ -228,9 +232,12 @@ def adopt_inherited_children(
         )
     slots = [_restore_child_slot(child, kinds[child.role]) for child in upgrade_state.children]
     row = max(slot.row for slot in slots if not slot.generation)
-    known = {slot.spec.role for slot in slots}
+    known_roles = {slot.spec.role for slot in slots}
     added = [
-        (spec, index) for spec in specs if spec.role not in known for index in range(spec.count)
+        (spec, index)
+        for spec in specs
+        if spec.role not in known_roles
+        for index in range(spec.count)
     ]
     for new_row, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
@@ -249,6 +256,6 @@ def _restore_worker_generation(
 
 
 def _restore_child_slot(saved: SavedChild, spec: ChildSpec) -> ChildSlot:
-    known = {**dict(saved), "failures": deque(saved.failures, maxlen=64)}
-    del known["role"]
-    return ChildSlot(spec, **known)
+    fields = {**dict(saved), "failures": deque(saved.failures, maxlen=64)}
+    del fields["role"]
+    return ChildSlot(spec, **fields)

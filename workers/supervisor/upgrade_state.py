@@ -180,12 +180,14 @@ class UpgradeState(UpgradeStateModel):
         "pipe:".
         """
         programs = self.rollback_target, self.restored_program
-        boards = [program.revision_board_fd for program in programs if program is not None]
-        stops = [child.stop_fd for child in self.children if child.stop_fd >= 0]
+        reload_state_fds = [
+            program.revision_board_fd for program in programs if program is not None
+        ]
+        stop_fds = [child.stop_fd for child in self.children if child.stop_fd >= 0]
         return {
-            "/": [self.lock_fd, *self.files.values(), *boards],
+            "/": [self.lock_fd, *self.files.values(), *reload_state_fds],
             "socket:": [*chain(*self.sockets.values()), *self.streams.values()],
-            "anon_inode:[eventfd]": [*chain(*self.eventfds.values()), *stops],
+            "anon_inode:[eventfd]": [*chain(*self.eventfds.values()), *stop_fds],
             "pipe:": [*chain(*self.pipes.values())],
         }
 
@@ -201,14 +203,14 @@ class UpgradeState(UpgradeStateModel):
                 "the running version has incompatible counters: restart the server instead"
             )
         kinds = self.fds_to_keep_open()
-        numbers = [*chain(*kinds.values())]
-        if len(set(numbers)) != len(numbers):
+        all_fds = [*chain(*kinds.values())]
+        if len(set(all_fds)) != len(all_fds):
             raise SipherdError("the upgrade state lists a file descriptor twice")
         for kind, fds in kinds.items():
             for fd in fds:
-                found = _fd_link_target(fd)
-                if not found.startswith(kind):
-                    raise SipherdError(f"descriptor {fd} should be {kind} but is {found}")
+                link_target = _fd_link_target(fd)
+                if not link_target.startswith(kind):
+                    raise SipherdError(f"descriptor {fd} should be {kind} but is {link_target}")
 
 
 def _fd_link_target(fd: int) -> str:
@@ -260,13 +262,13 @@ def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
     try:
         fd = int(environment[UPGRADE_STATE_FD_ENV_VAR])
         data = os.pread(fd, MAX_STATE_BYTES, 0)
-        handover = UpgradeState.model_validate_json(data)
+        state = UpgradeState.model_validate_json(data)
     except (OSError, ValueError) as error:
         detail = error.title if isinstance(error, ValidationError) else str(error)
         raise SipherdError(f"the upgrade state cannot be read: {detail}") from None
-    if handover.pid != (os.getppid() if DRY_RUN_ENV_VAR in environment else os.getpid()):
+    if state.pid != (os.getppid() if DRY_RUN_ENV_VAR in environment else os.getpid()):
         raise SipherdError("the upgrade state belongs to another process")
-    return handover
+    return state
 
 
 def accept_upgrade_state(
@@ -277,9 +279,9 @@ def accept_upgrade_state(
     Those that are no longer needed are closed, and the rest are marked close-on-exec again.
     """
     os.close(int(environment.pop(UPGRADE_STATE_FD_ENV_VAR)))
-    mapped = upgrade_state.files.values()  # mapping these has duplicated their descriptors
+    mapped_fds = upgrade_state.files.values()  # mapping these has duplicated their descriptors
     for fd in chain(*upgrade_state.fds_to_keep_open().values()):
-        if fd in mapped:
+        if fd in mapped_fds:
             os.close(fd)
         else:
             os.set_inheritable(fd, False)
@@ -296,14 +298,14 @@ def build_rollback_state(
     The result contains only what the previous version supports: its settings and counters, and its
     kinds of child process and eventfd.
     """
-    before = received_state.rollback_target
-    assert before is not None
+    previous = received_state.rollback_target
+    assert previous is not None
     roles = {child.role for child in received_state.children}
     return state.model_copy(
         update={
-            "program_number": before.program_number,
+            "program_number": previous.program_number,
             "rollback_target": None,
-            "restored_program": before,
+            "restored_program": previous,
             "rollback_reason": reason,
             "settings": received_state.settings,
             "counters": received_state.counters,

@@ -45,9 +45,9 @@ class ValidationProcess:
         still running after `idle_priority_s`, it is raised from idle to normal priority. After
         `timeout_s` it is killed and `SipherdError` is raised.
         """
-        output_fd, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        output_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
-            self._fork(validate, write)
+            self._fork(validate, write_fd)
             if idle_priority_s and not (yield WaitCondition(self._has_exited, idle_priority_s)):
                 self.system.restore_normal_priority(self._pid)
             if not (yield WaitCondition(self._has_exited, timeout_s - idle_priority_s)):

@@ -55,8 +55,8 @@ def attach_bpf_program(fd: int, option: int, code: Sequence[Instruction]) -> Non
 
 def set_socket_option(fd: int, option: int, value: int | bytes) -> None:
     """Set an option of a socket that is known by its descriptor."""
-    same = socket.socket(fileno=fd)
+    sock = socket.socket(fileno=fd)
     try:
-        same.setsockopt(socket.SOL_SOCKET, option, value)
+        sock.setsockopt(socket.SOL_SOCKET, option, value)
     finally:
-        same.detach()
+        sock.detach()

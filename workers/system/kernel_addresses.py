@@ -117,16 +117,16 @@ class LocalAddressTable:
         Return True if the caller must now send the next request from `build_dump_request()`.
         """
         has_more = False
-        at = 0
-        while at + _NLMSGHDR.size <= len(data):
-            length, kind, flags, sequence, _ = _NLMSGHDR.unpack_from(data, at)
-            if not _NLMSGHDR.size <= length <= len(data) - at:
+        offset = 0
+        while offset + _NLMSGHDR.size <= len(data):
+            length, kind, flags, sequence, _ = _NLMSGHDR.unpack_from(data, offset)
+            if not _NLMSGHDR.size <= length <= len(data) - offset:
                 break
             if self._pending_netlink_dumps and sequence == self._netlink_sequence_number:
                 self._is_dump_interrupted |= bool(flags & NLM_F_DUMP_INTR)
                 has_more |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._on_dump_done(kind)
-            self._apply_message(kind, data[at + _NLMSGHDR.size : at + length])
-            at += _aligned(length)
+            self._apply_message(kind, data[offset + _NLMSGHDR.size : offset + length])
+            offset += _aligned(length)
         return has_more
 
     def _on_dump_done(self, kind: int) -> bool:
@@ -164,11 +164,11 @@ class LocalAddressTable:
         if len(values.get(IFA_FLAGS, b"")) == 4:
             (flags,) = struct.unpack("=I", values[IFA_FLAGS])
         addresses = self._addresses_by_interface.setdefault(interface, {})
-        others = addresses.pop(address, set()) - {prefix}
+        other_prefixes = addresses.pop(address, set()) - {prefix}
         if is_new and not flags & UNUSABLE_ADDRESS_FLAGS:
-            addresses[address] = {prefix, *others}
-        elif others:
-            addresses[address] = others
+            addresses[address] = {prefix, *other_prefixes}
+        elif other_prefixes:
+            addresses[address] = other_prefixes
 
 
 def _aligned(length: int) -> int:
@@ -177,13 +177,13 @@ def _aligned(length: int) -> int:
 
 def parse_netlink_attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the (type, value) attributes that follow a netlink message header."""
-    at = 0
-    while at + _RTATTR.size <= len(data):
-        length, kind = _RTATTR.unpack_from(data, at)
-        if not _RTATTR.size <= length <= len(data) - at:
+    offset = 0
+    while offset + _RTATTR.size <= len(data):
+        length, kind = _RTATTR.unpack_from(data, offset)
+        if not _RTATTR.size <= length <= len(data) - offset:
             return
-        yield kind, data[at + _RTATTR.size : at + length]
-        at += _aligned(length)
+        yield kind, data[offset + _RTATTR.size : offset + length]
+        offset += _aligned(length)
 
 
 def _unpack_ip_address(family: int, packed: bytes) -> Address | None:

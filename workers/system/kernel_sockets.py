@@ -45,7 +45,7 @@ def describe_bind_error(listener_name: str, error: OSError) -> str:
 def format_proc_net_address(address: Endpoint) -> str:
     """Format an address as /proc/net/udp does: 32-bit words in host byte order."""
     packed = ipaddress.ip_address(address.host).packed
-    words = (packed[at : at + 4][::-1].hex() for at in range(0, len(packed), 4))
+    words = (packed[offset : offset + 4][::-1].hex() for offset in range(0, len(packed), 4))
     return f"{''.join(words)}:{address.port:04x}".upper()
 
 

@@ -43,9 +43,9 @@ def restore_priority(nice: int) -> None:
 def use_idle_scheduling(nice: int) -> None:
     """Run this process only when the CPU is idle (SCHED_IDLE), until `use_normal_scheduling`."""
     # without the right to raise priority, SCHED_IDLE could not be undone
-    may_come_back = current_nice() < nice
+    can_undo = current_nice() < nice
     restore_priority(nice)
-    if may_come_back:
+    if can_undo:
         with suppress(OSError):
             os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 

@@ -26,13 +26,15 @@ def git_clone_version(clone: Path) -> str:
         return ""
     git = ["git", "-c", "safe.directory=*", "-C", str(clone), "rev-list", "--abbrev-commit"]
     for commits in (f"{LAST_RELEASE_COMMIT}..HEAD", "--max-count=1 HEAD"):
-        words = [*git, "--abbrev=8", *commits.split()]
+        command = [*git, "--abbrev=8", *commits.split()]
         try:
-            found = subprocess.run(words, capture_output=True, text=True, check=True).stdout.split()
+            fields = subprocess.run(
+                command, capture_output=True, text=True, check=True
+            ).stdout.split()
         except (OSError, subprocess.CalledProcessError):
             continue
         return (
-            f"{NEXT_VERSION}.dev{len(found) if LAST_RELEASE_COMMIT in commits else 0}+g{found[0]}"
+            f"{NEXT_VERSION}.dev{len(fields) if LAST_RELEASE_COMMIT in commits else 0}+g{fields[0]}"
         )
     return ""
 

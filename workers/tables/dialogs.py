@@ -89,48 +89,48 @@ def _open_profiles(context: SharedFileOpenContext) -> ProfileTable | None:
     settings = config.dialog
     capacity = max(settings.capacity, table.capacity)
     # the gateway profile has few values
-    values = min(len(settings.profiles), MAX_PROFILES_PER_DIALOG)
+    value_profile_count = min(len(settings.profiles), MAX_PROFILES_PER_DIALOG)
     # also leave space for values used only on peer nodes
     if clusters_sharing_profile_counts(config):
-        values *= 2
-    both = min(
+        value_profile_count *= 2
+    profiles_per_call = min(
         1 + len(settings.profiles) + len(settings.profiles_no_value), MAX_PROFILES_PER_DIALOG
     )
-    divided = gateway_quota_cluster_id(config) > 0
-    both += divided
+    uses_quotas = gateway_quota_cluster_id(config) > 0
+    profiles_per_call += uses_quotas
     profiles = ProfileTable.create(
         None,
-        MAX_GATEWAYS * (1 + divided) + values * capacity * 3 // 2,
-        both * capacity * 2,
+        MAX_GATEWAYS * (1 + uses_quotas) + value_profile_count * capacity * 3 // 2,
+        profiles_per_call * capacity * 2,
         seed=secrets.randbits(63),
     )
-    declared = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
-    joined = _rebuild_dialog_profiles(profiles, declared, table)
-    if joined:
-        context.log.info("dialog profiles rebuilt", members=joined)
+    configured = DialogProfiles(profiles, settings.profiles, settings.profiles_no_value)
+    membership_count = _rebuild_dialog_profiles(profiles, configured, table)
+    if membership_count:
+        context.log.info("dialog profiles rebuilt", members=membership_count)
     return profiles
 
 
 def _rebuild_dialog_profiles(
-    profiles: ProfileTable, declared: DialogProfiles, table: DialogTable
+    profiles: ProfileTable, configured: DialogProfiles, table: DialogTable
 ) -> int:
     """Add every live dialog to its profiles; return the number of memberships."""
-    joined, now = 0, int(time.time())
+    membership_count, now = 0, int(time.time())
     for records in iter_batches(table.scan, DIALOGS_PER_SCAN_BATCH):
         for key, payload in records:
             try:
                 record = decode(key, payload)
             except CorruptRecord:
                 continue
-            joined += add_dialog_to_profiles(
-                profiles, declared, record, read_dialog_id(payload), table.hash_key(key), now
+            membership_count += add_dialog_to_profiles(
+                profiles, configured, record, read_dialog_id(payload), table.hash_key(key), now
             )
-    return joined
+    return membership_count
 
 
 def add_dialog_to_profiles(
     profiles: ProfileTable,
-    declared: DialogProfiles,
+    configured: DialogProfiles,
     record: DialogRecord,
     did: bytes,
     hash32: int,
@@ -138,18 +138,18 @@ def add_dialog_to_profiles(
 ) -> int:
     """Add a dialog to the dialog profiles listed in its record, unless it is already a member.
 
-    Profiles that are not in `declared`, the profiles of the configuration, are skipped. `did` is
+    Profiles that are not in `configured`, the profiles of the configuration, are skipped. `did` is
     the dialog ID. Return the number of profiles that the dialog now belongs to.
     """
-    joined = 0
+    membership_count = 0
     for name, value in record.profiles if record.state != DialogState.DELETED else ():
-        if declared.has_value_by_profile.get(name) == (len(value) > 0):
+        if configured.has_value_by_profile.get(name) == (len(value) > 0):
             try:
                 profiles.join(name + b"\0" + value, did, hash32, 0, now, True)
             except TableFull:
                 continue
-            joined += 1
-    return joined
+            membership_count += 1
+    return membership_count
 
 
 SHARED_FILE_SPECS: Final = (

@@ -30,24 +30,24 @@ from workers.tables.shared_files import (
 
 def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     """Return the mapping of every shared file, by file name."""
-    found = {
+    files = {
         file.file_name: getattr(tables, file.shared_tables_field_name) for file in SHARED_FILE_SPECS
     }
-    further = tables.process_table.overflow_table
+    overflow_table = tables.process_table.overflow_table
     for number in count(2):
-        if further is None:
+        if overflow_table is None:
             break
-        found[_counters_file_name(number)] = further
-        further = further.overflow_table
-    found |= {script_table_file_name(name): item for name, item in tables.script_tables.items()}
-    found |= {
+        files[_counters_file_name(number)] = overflow_table
+        overflow_table = overflow_table.overflow_table
+    files |= {script_table_file_name(name): item for name, item in tables.script_tables.items()}
+    files |= {
         inbox_file_name(worker_index): item for worker_index, item in enumerate(tables.inboxes)
     }
-    found |= {
+    files |= {
         draining_calls_file_name(worker_index): item
         for worker_index, item in enumerate(tables.draining_calls)
     }
-    return {name: item.arena for name, item in found.items() if item is not None}
+    return {name: item.arena for name, item in files.items() if item is not None}
 
 
 def _counters_file_name(file_index: int) -> str:
@@ -66,15 +66,15 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
     differs from what this version expects.
     """
 
-    def find(name: str, over: Callable[[Arena], Any]) -> Any:
+    def inherit_file(name: str, wrap: Callable[[Arena], Any]) -> Any:
         try:
-            return over(Arena.inherit(fds[name], name))
+            return wrap(Arena.inherit(fds[name], name))
         except ShmError as error:
             raise ShmError(f"{error}: restart the server instead") from None
 
     def table_in(file: SharedFileSpec) -> Any:
         if file.file_name in fds:
-            return find(
+            return inherit_file(
                 file.file_name, lambda arena: file.open_after_upgrade(arena, context.config)
             )
         return file.open(context)
@@ -82,23 +82,23 @@ def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> Sh
     tables = open_tables_from_specs(context, table_in)
     for index in range(MAX_WORKER_SLOTS):
         if inbox_file_name(index) in fds and draining_calls_file_name(index) in fds:
-            tables.inboxes[index] = find(inbox_file_name(index), Inbox.from_arena)
-            tables.draining_calls[index] = find(
+            tables.inboxes[index] = inherit_file(inbox_file_name(index), Inbox.from_arena)
+            tables.draining_calls[index] = inherit_file(
                 draining_calls_file_name(index), DrainingWorkerCalls.from_arena
             )
-    last = tables.process_table
+    last_table = tables.process_table
     for number in count(2):
         name, missing = (
             _counters_file_name(number),
             measures.METRIC_COLUMN_COUNT - tables.process_table.column_count,
         )
         if name in fds:
-            last.overflow_table = find(name, ProcessTable.from_arena)
+            last_table.overflow_table = inherit_file(name, ProcessTable.from_arena)
         elif missing > 0:
-            last.overflow_table = ProcessTable.create(
+            last_table.overflow_table = ProcessTable.create(
                 context.delete_and_get_path(name), tables.process_table.row_count, missing
             )
         else:
             break
-        last = last.overflow_table
+        last_table = last_table.overflow_table
     return tables

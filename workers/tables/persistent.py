@@ -39,7 +39,7 @@ def declare_persistent_file(
     opened if its capacity is 0.
     """
 
-    def opened(context: SharedFileOpenContext) -> TableType | None:
+    def open_table(context: SharedFileOpenContext) -> TableType | None:
         table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)
         return (
             open_persistent_table(context, file_name, table_class, table_capacity, count_record)
@@ -50,7 +50,7 @@ def declare_persistent_file(
     return SharedFileSpec(
         tables_attribute,
         file_name,
-        opened,
+        open_table,
         make_post_upgrade_table_opener(table_class),
         is_persistent=True,
         change_ring_table_id=change_table_id,
@@ -88,13 +88,13 @@ def open_and_resize_table(
     )
     if table is None:
         return create_table_file(context, table_class, capacity, str(path))
-    loaded = table.crash_recovery_result
-    log.info("table attached", file=path, **({} if loaded is None else loaded._asdict()))
+    recovery = table.crash_recovery_result
+    log.info("table attached", file=path, **({} if recovery is None else recovery._asdict()))
     if table.capacity == capacity:
         return table
     if table.count > capacity:
-        reason, have = "more records than the new capacity", table.count
-        log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
+        reason, record_count = "more records than the new capacity", table.count
+        log.warning("table not resized", reason=reason, file=path, have=record_count, want=capacity)
         return table
     new_path = Path(f"{path}.new")
     new_path.unlink(missing_ok=True)
@@ -106,8 +106,8 @@ def open_and_resize_table(
     except TableFull:
         resized.close()
         new_path.unlink()
-        reason, have = "the records are too large", table.count
-        log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
+        reason, record_count = "the records are too large", table.count
+        log.warning("table not resized", reason=reason, file=path, have=record_count, want=capacity)
         return table
     copy_record_loss_state(table, resized)
     log.info("table resized", file=path, records=resized.count, capacity=capacity)

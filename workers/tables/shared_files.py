@@ -213,11 +213,11 @@ class SharedTables:
         """Close the persistent tables. `clean` must be False if a process was killed while it was
         using one of them.
         """
-        lasting = (
+        persistent = (
             *(self.location, self.dialogs, self.subscriptions, self.destinations),
             *(self.query_cache, self.stored_requests, *self.script_tables.values()),
         )
-        for table in lasting:
+        for table in persistent:
             if table is not None:
                 table.close(clean=clean)
         for page in (self.row_lists, self.extra_row_lists, self.nonces):

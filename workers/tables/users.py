@@ -120,9 +120,9 @@ def _open_nonces(context: SharedFileOpenContext) -> NonceTable | None:
 
 def _nonce_table_matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
     """Return True if a nonce table has the configured capacity and nonce lifetime."""
-    half_too_large = nonces.capacity >= 2 * max(auth.nonces, 10)
-    same = nonces.lifetime_ms == auth.nonce_lifetime * 1_000
-    return same and nonces.capacity >= auth.nonces and not half_too_large
+    is_too_large = nonces.capacity >= 2 * max(auth.nonces, 10)
+    has_same_lifetime = nonces.lifetime_ms == auth.nonce_lifetime * 1_000
+    return has_same_lifetime and nonces.capacity >= auth.nonces and not is_too_large
 
 
 def _reuse_or_create_file(

@@ -44,13 +44,13 @@ class FakeGateways:
     ) -> None:
         self._fake_worker = fake_worker
         self._table = GatewayTable.create(None, MAX_GATEWAYS)
-        checked = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
+        validated = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
         source = GatewayDefinitionSource(Path(), self._table)
-        source.reload_if_changed(checked)
+        source.reload_if_changed(validated)
         fake_worker.worker.features[Gateways] = gateways = build_gateways(
             source, self._table, lambda: 0.0
         )
-        gateways.load_timeouts(checked)
+        gateways.load_timeouts(validated)
         register_advertised_hostnames(fake_worker.worker, source.gateway_sets)
         if routes:
             gateways.router = _build_fake_router(gateways, routes)
@@ -92,13 +92,19 @@ class FakeGateways:
 def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> DynamicRouter:
     """Build the router behind `request.routes()` from ordered gateway names per prefix."""
     rules = {}
-    for number, (prefix, names) in enumerate(routes.items()):
+    for index, (prefix, names) in enumerate(routes.items()):
         for name in names:
             if gateways.gateway(name) is None:
                 raise SipherdError(f"routes refer to unknown gateway {name}")
-        rule = DynamicRoutingRule(number, 0, NO_TIME_RECURRENCE, "N", [(name, 1) for name in names])
+        rule = DynamicRoutingRule(index, 0, NO_TIME_RECURRENCE, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
-    known = {member.name: member for group in gateways.sets.values() for member in group.members}
+    gateway_by_name = {
+        member.name: member for group in gateways.sets.values() for member in group.members
+    }
     return DynamicRouter(
-        RouteTable.create_table_file(None, rules, 0, b""), known, {}, {}, decode_routing_rules
+        RouteTable.create_table_file(None, rules, 0, b""),
+        gateway_by_name,
+        {},
+        {},
+        decode_routing_rules,
     )

@@ -129,8 +129,8 @@ class FakeWorker:
         self.advertised = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
         for transport_name, _, text in (stream.partition(":") for stream in streams):
-            own, _, advertised = text.rpartition("=")
-            self.streams += (address(f"{own or advertised};transport={transport_name}"),)
+            local, _, advertised = text.rpartition("=")
+            self.streams += (address(f"{local or advertised};transport={transport_name}"),)
             self.advertised.append(address(f"{advertised};transport={transport_name}"))
         self.domains = domains
         self.script = script
@@ -157,8 +157,8 @@ class FakeWorker:
     def start_worker(self) -> None:
         """Start a fresh worker with no transaction state, as after a kill -9."""
         self.layer = TransactionLayer(TimerConfig(), self.capacity)
-        several = len(self.listeners) > 1
-        select_listeners = self._listeners_for if several else None
+        is_multihomed = len(self.listeners) > 1
+        select_listeners = self._listeners_for if is_multihomed else None
         identity = ServerIdentity(
             self.listeners, self.domains, self.streams, self.advertised, select_listeners
         )
@@ -224,9 +224,9 @@ class FakeWorker:
         """Resolve a host from `names`, immediately or, with `delays_dns`, in
         `complete_dns_queries`.
         """
-        known = hop_address_if_ip_literal(NextHop(host, port, transport))
-        if known is not None:
-            callback(NextHopResult((known,)))
+        literal_address = hop_address_if_ip_literal(NextHop(host, port, transport))
+        if literal_address is not None:
+            callback(NextHopResult((literal_address,)))
             return
         self.dns_queries.append((host, transport, callback))
         if not self.delays_dns:
@@ -236,11 +236,13 @@ class FakeWorker:
         """Complete all pending DNS queries."""
         queries, self.dns_queries = self.dns_queries, []
         for host, transport, callback in queries:
-            found = self.names.get(host, ())
+            addresses = self.names.get(host, ())
             if self.streams and transport in TRANSPORT_NAMES:
                 transport_id = TRANSPORT_NAMES.index(transport)
-                found = tuple(address_with_transport(address, transport_id) for address in found)
-            callback(NextHopResult(found, "" if found else "no such name"))
+                addresses = tuple(
+                    address_with_transport(address, transport_id) for address in addresses
+                )
+            callback(NextHopResult(addresses, "" if addresses else "no such name"))
 
     def deliver(self, data: bytes, source: Address, listener: int = 0) -> list[Sent]:
         """Deliver a datagram to the proxy and return the messages it sends as a result."""
@@ -252,12 +254,12 @@ class FakeWorker:
         sent: list[Sent] = []
         while self.layer.outbox:
             outbox, self.layer.outbox = self.layer.outbox, []
-            for data, to, listener, transaction in outbox:
-                if to in self.unreachable:
+            for data, destination, listener, transaction in outbox:
+                if destination in self.unreachable:
                     if transaction is not None:
                         self.layer.run_transition(transaction, TRANSPORT_ERROR, None, self.now)
                 else:
-                    sent.append(Sent(self.now, data, to, listener))
+                    sent.append(Sent(self.now, data, destination, listener))
         return sent
 
     def wait(self, seconds: float) -> list[Sent]:
@@ -320,8 +322,8 @@ class Sent:
 
     def header(self, name: str) -> str | None:
         """Return the first value of a header, or None if it is absent."""
-        found = self.message.named(name.encode())
-        return found[0].decode() if found else None
+        values = self.message.named(name.encode())
+        return values[0].decode() if values else None
 
     def __str__(self) -> str:
         return f"{self.to.hostport.decode()} {self.line}"
@@ -331,7 +333,7 @@ class Sent:
 
 def address(text: str) -> Address:
     """Parse host:port or [host]:port, with an optional `;transport=`, into an `Address`."""
-    if reached := address_from_uri_target(text.encode()):
-        return reached
+    if parsed := address_from_uri_target(text.encode()):
+        return parsed
     host, _, port = text.rpartition(":")
     return Address.parse(host.encode(), int(port))

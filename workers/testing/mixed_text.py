@@ -47,8 +47,8 @@ class MixedTextChecker:
 
     def compare(self, line: int, name: str, left: object, right: Any) -> object:
         """Evaluate a comparison in the policy, and report it if it compares bytes with str."""
-        others = right if name.endswith("In") and isinstance(right, _CONTAINER_TYPES) else [right]
-        kinds = {type(item) for item in others} & {str, bytes}
+        operands = right if name.endswith("In") and isinstance(right, _CONTAINER_TYPES) else [right]
+        kinds = {type(item) for item in operands} & {str, bytes}
         if type(left) in (str, bytes) and kinds and type(left) not in kinds:
             self._report_once(line, "bytes are compared with str, and are never equal")
         return _COMPARISON_OPERATORS[name](left, right)

@@ -118,17 +118,17 @@ class FakeDatabase:
         if self.away:
             return StorageResult(QueryStatus.UNAVAILABLE, [])
         try:
-            found = self.connection.execute(statement, values)
+            cursor = self.connection.execute(statement, values)
             if changes:
-                count: FieldValues = [b"%d" % found.rowcount]
+                count: FieldValues = [b"%d" % cursor.rowcount]
                 return StorageResult(QueryStatus.ANSWERED, [[b"count"], count])
-            rows = found.fetchmany(MAX_SQL_ROWS + 1)
+            rows = cursor.fetchmany(MAX_SQL_ROWS + 1)
         except sqlite3.Error:
             return StorageResult(QueryStatus.FAILED, [])
         if len(rows) > MAX_SQL_ROWS:
             return StorageResult(QueryStatus.TOO_LARGE, [])
         encode = column_to_typed_field if is_typed else column_to_field
-        names: FieldValues = [column[0].encode() for column in found.description]
+        names: FieldValues = [column[0].encode() for column in cursor.description]
         return StorageResult(
             QueryStatus.ANSWERED,
             [names, *([encode(item) for item in row] for row in rows)],
@@ -165,8 +165,8 @@ class FakeUsers:
         name, domain = ((field or b"").decode() for field in fields[:2])
         if kind == SUBSCRIBER_QUERY_KIND and name in self.passwords:
             return [[name.encode(), fields[1], self.passwords[name].encode(), None, None, None]]
-        if kind == ALIAS_QUERY_KIND and (found := self.aliases.get(f"sip:{name}@{domain}")):
-            user, _, host = found.removeprefix("sip:").partition("@")
+        if kind == ALIAS_QUERY_KIND and (alias_target := self.aliases.get(f"sip:{name}@{domain}")):
+            user, _, host = alias_target.removeprefix("sip:").partition("@")
             return [[name.encode(), domain.encode(), user.encode(), host.encode()]]
         return []
 
@@ -182,8 +182,8 @@ def enable_authentication(
     table = QueryCacheTable.create(str(directory / "answers.table"), TABLE_ENTRIES)
     user_cache = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
     worker.features[PolicyServices].find_password = fake_worker.script.find_password
-    ask = PolicyPasswords(worker, users.ask).send_user_query
-    worker.features[UserLookup] = UserLookup(worker, user_cache, ask, lambda key: None)
+    send_query = PolicyPasswords(worker, users.ask).send_user_query
+    worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
         build_auth_rules(config, worker.identity.default_host),
@@ -252,8 +252,8 @@ class FakeWebServers(HttpLookupClient):
         """Record an HTTP request and return a lookup that is already finished."""
         self.asked.append((url, body))
         lookup = HttpLookup()
-        found = self.answers.get(url)
-        lookup.finish(HttpResult(*found) if found else failed_http_result(LOOKUP_UNREACHABLE))
+        response = self.answers.get(url)
+        lookup.finish(HttpResult(*response) if response else failed_http_result(LOOKUP_UNREACHABLE))
         return lookup
 
 
@@ -320,8 +320,8 @@ class PolicyKit:
             directory,
             policy,
             names={
-                name.encode(): tuple(address(item) for item in found)
-                for name, found in (names or {}).items()
+                name.encode(): tuple(address(item) for item in addresses)
+                for name, addresses in (names or {}).items()
             },
             dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
             **options,
@@ -483,7 +483,7 @@ class PolicyKit:
         routes = [value.decode() for value in message.values(RECORD_ROUTE)][::-1]
         target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
         self._request_serial += 1
-        number = message.cseq if method == "ACK" else message.cseq + self._request_serial
+        cseq = message.cseq if method == "ACK" else message.cseq + self._request_serial
         lines = [
             f"{method} {target} SIP/2.0",
             build_via_line(answer.to, self._request_serial),
@@ -492,7 +492,7 @@ class PolicyKit:
             f"From: {(message.header(FROM) or b'').decode()}",
             f"To: {(message.header(TO) or b'').decode()}",
             f"Call-ID: {message.call_id.decode()}",
-            f"CSeq: {number} {method}",
+            f"CSeq: {cseq} {method}",
             "Content-Length: 0",
         ]
         text = "\r\n".join([*lines, "", ""])
@@ -524,11 +524,11 @@ class PolicyKit:
 
     def _callee_to_tag(self, request: Message, destination: Address) -> str:
         """Return a To tag unique to each callee (RFC 3261 §8.2.6.2), even behind one address."""
-        known = self._callees.setdefault((request.call_id, destination.port), [])
+        callees = self._callees.setdefault((request.call_id, destination.port), [])
         callee = (destination.host, request.request_uri)
-        if callee not in known:
-            known.append(callee)
-        callee_index = known.index(callee)
+        if callee not in callees:
+            callees.append(callee)
+        callee_index = callees.index(callee)
         return (
             f"callee-{destination.port}-{callee_index + 1}"
             if callee_index
@@ -573,21 +573,21 @@ class PolicyKit:
         body: bytes | str = b"",
     ) -> bytes:
         self._request_serial += 1
-        number = self._request_serial
-        usual = {
+        serial = self._request_serial
+        default_headers = {
             "Max-Forwards": "70",
-            "From": f"<{caller}>;tag=kit{number}",
+            "From": f"<{caller}>;tag=kit{serial}",
             "To": f"<{to}>",
-            "Call-ID": f"kit-{number}",
-            "CSeq": f"{number} {method}",
+            "Call-ID": f"kit-{serial}",
+            "CSeq": f"{serial} {method}",
         }
         given_names = {line.partition(":")[0].lower() for line in lines}
         head = [
             f"{method} {uri} SIP/2.0",
-            build_via_line(address(source), number),
+            build_via_line(address(source), serial),
             *(
                 f"{name}: {value}"
-                for name, value in usual.items()
+                for name, value in default_headers.items()
                 if name.lower() not in given_names
             ),
             *lines,

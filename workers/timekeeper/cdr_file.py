@@ -53,13 +53,13 @@ class CdrFile:
         try:
             if self._fd >= 0 and self._is_same_file_on_disk():
                 return True
-            first = self._fd < 0
+            is_first_open = self._fd < 0
             self.close()
             self._fd = os.open(
                 self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, CDR_FILE_MODE
             )
             _truncate_partial_line(self._fd)
-            if first:
+            if is_first_open:
                 self._load_duplicate_filter()
         except OSError as error:
             self.close()
@@ -72,7 +72,7 @@ class CdrFile:
         if not self.open():
             return False
         block = terminal_safe_json(b"".join(lines))
-        before = os.fstat(self._fd).st_size
+        size_before = os.fstat(self._fd).st_size
         try:
             written = os.write(self._fd, block)
             if written < len(block):
@@ -81,7 +81,7 @@ class CdrFile:
         except OSError as error:
             self.write_error = error.strerror or repr(error)
             with contextlib.suppress(OSError):
-                os.ftruncate(self._fd, before)
+                os.ftruncate(self._fd, size_before)
             self.close()
             return False
         self.write_error = ""
@@ -97,11 +97,11 @@ class CdrFile:
     def _is_same_file_on_disk(self) -> bool:
         """Return True if the open file has not been renamed or removed."""
         try:
-            named = self.path.stat()
+            path_stat = self.path.stat()
         except FileNotFoundError:
             return False
-        opened = os.fstat(self._fd)
-        return (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino)
+        fd_stat = os.fstat(self._fd)
+        return (path_stat.st_dev, path_stat.st_ino) == (fd_stat.st_dev, fd_stat.st_ino)
 
     def _load_duplicate_filter(self) -> None:
         """Find out which CDRs were written last before this process started, to avoid duplicates.
@@ -113,9 +113,9 @@ class CdrFile:
 
     def _add_to_duplicate_filter(self, lines: list[bytes]) -> None:
         recent, order = self._recent_cdr_fingerprints, self._cdr_fingerprints_oldest_first
-        written = [_cdr_fingerprint(line) for line in lines]
-        recent.update(written)
-        order.extend(written)
+        fingerprints = [_cdr_fingerprint(line) for line in lines]
+        recent.update(fingerprints)
+        order.extend(fingerprints)
         for _ in range(len(order) - MAX_CDRS_IN_DUPLICATE_FILTER):
             recent.discard(order.popleft())
 

@@ -41,9 +41,9 @@ def predict_write_error(path: Path) -> int:
 class CdrFileHealthCheck:
     """Publishes once a second whether the CDR file is writable."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_context = child
-        self._counters = child.tables.process_table.counters(child.process_row)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
         self._last_failed_and_written_counts = self._get_failed_and_written_counts()
         self._unhealthy_until = 0.0
 

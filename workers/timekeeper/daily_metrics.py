@@ -21,9 +21,9 @@ class DailyMetricsSampler:
     It stores one sample per five minutes in a file.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_context = child
-        self._path: Path = child.config.node.runtime_dir / DAILY_STATS_FILE
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._path: Path = process_context.config.node.runtime_dir / DAILY_STATS_FILE
         self._samples = load_metric_samples(self._path)
         self._next_update_at = 0
         self.failures_since_update = 0  # since the last update

@@ -38,7 +38,7 @@ class DialogExpirySweep(DialogSweep):
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         tracker: DialogTracker,
         file: CdrFile | None,
         variables: Iterable[str] = (),
@@ -46,8 +46,8 @@ class DialogExpirySweep(DialogSweep):
     ) -> None:
         super().__init__(tracker)
         self._event_history_writer = history
-        self._process_context = child
-        self._log = child.log
+        self._process_context = process_context
+        self._log = process_context.log
         self._dialog_store = tracker.store
         self._cdr_file = file
         self._cdr_variables = tuple(name.encode() for name in variables)
@@ -146,10 +146,10 @@ class DialogExpirySweep(DialogSweep):
 
     def _write_cdrs(self, file: CdrFile, lines: list[bytes]) -> bool:
         file.open()  # loads the recently written dialog IDs
-        new = [line for line in lines if not file.has_recent_cdr(line)]
-        if not new:
+        new_lines = [line for line in lines if not file.has_recent_cdr(line)]
+        if not new_lines:
             return True
-        if not file.append(new):
+        if not file.append(new_lines):
             self._dialog_store.counters.add(counters.CDR_FAILURES, 1)
             self._log.error(
                 "cannot write CDRs, will retry",
@@ -158,5 +158,5 @@ class DialogExpirySweep(DialogSweep):
                 calls=len(lines),
             )
             return False
-        self._dialog_store.counters.add(counters.CDR_WRITTEN, len(new))
+        self._dialog_store.counters.add(counters.CDR_WRITTEN, len(new_lines))
         return True

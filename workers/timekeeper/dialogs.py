@@ -37,36 +37,38 @@ class DialogMaintenance:
     """
 
     def __init__(
-        self, child: ChildProcessContext, history: EventHistoryWriter | None = None
+        self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None
     ) -> None:
-        self._process_context = child
-        self._dialog_tracker = create_dialog_tracker(child, HybridClock())
+        self._process_context = process_context
+        self._dialog_tracker = create_dialog_tracker(process_context, HybridClock())
         self._expiry_sweep: DialogExpirySweep | None = None
         if self._dialog_tracker is not None:
-            path = child.config.dialog.cdr_file
+            path = process_context.config.dialog.cdr_file
             file = None if path is None else CdrFile(path)
-            variables = child.config.dialog.cdr_variables
+            variables = process_context.config.dialog.cdr_variables
             self._expiry_sweep = DialogExpirySweep(
-                child, self._dialog_tracker, file, variables, history
+                process_context, self._dialog_tracker, file, variables, history
             )
         self._answered_call_reporter: AnsweredCallReporter | None = None
         if self._dialog_tracker is not None:
-            self._sweep_schedule = ExpirySweepSchedule(child, self._dialog_tracker.store.table)
+            self._sweep_schedule = ExpirySweepSchedule(
+                process_context, self._dialog_tracker.store.table
+            )
         if self._dialog_tracker is not None and history is not None:
             self._answered_call_reporter = AnsweredCallReporter(
-                child, self._dialog_tracker.store, history.webhook
+                process_context, self._dialog_tracker.store, history.webhook
             )
         self._next_sweep_at = 0.0
-        self._cluster_state = child.tables.cluster
+        self._cluster_state = process_context.tables.cluster
         self._sharing_tag_change_count = 0
-        child.prepare_reload = self.prepare_reload
+        process_context.prepare_reload = self.prepare_reload
 
-    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
+    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare the dialog settings of a reloaded configuration, without applying them yet.
 
         Return the function that applies them.
         """
-        rules = dialog_rules_from_config(child)
+        rules = dialog_rules_from_config(process_context)
 
         def commit() -> None:
             if self._dialog_tracker is not None:
@@ -96,33 +98,33 @@ class DialogMaintenance:
         if recovered:
             store.counters.add(SLOTS_SCAVENGED, recovered)
         self._check_sharing_tags(now)
-        is_over = self._sweep_schedule.is_sweep_needed(store.wall)
-        stretches = TABLE_SCAN_CHUNKS_PER_SECOND if is_over else 1
-        if is_over and now >= self._next_sweep_at:
+        is_sweep_due = self._sweep_schedule.is_sweep_needed(store.wall)
+        chunk_count = TABLE_SCAN_CHUNKS_PER_SECOND if is_sweep_due else 1
+        if is_sweep_due and now >= self._next_sweep_at:
             period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / SWEEP_RECORDS_PER_SECOND)
             self._next_sweep_at = now + period_s
             self._expiry_sweep.process_due_dialogs()
         if self._cluster_state is not None and store.rules.replicated and store.table.count:
-            replicated = self._cluster_state.fully_replicated_version()
-            before = max(replicated, self._cluster_state.expiry_cutoffs()[2])
+            replicated_version = self._cluster_state.fully_replicated_version()
+            purge_version = max(replicated_version, self._cluster_state.expiry_cutoffs()[2])
             if self._process_context.config.dialog.db_mode in {
                 DIALOG_MODE_REALTIME,
                 DIALOG_MODE_DELAYED,
             }:
-                before = min(
-                    before,
+                purge_version = min(
+                    purge_version,
                     persisted_removal_version(
                         self._process_context.tables.storage_status.read(), DIALOGS
                     ),
                 )
-            at_once = SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
-            for _ in range(at_once if self._expiry_sweep.is_table_nearly_full else stretches):
-                self._expiry_sweep.sweep_tombstones(before, replicated)
+            max_batches = SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
+            for _ in range(max_batches if self._expiry_sweep.is_table_nearly_full else chunk_count):
+                self._expiry_sweep.sweep_tombstones(purge_version, replicated_version)
                 self._process_context.heartbeat_and_yield()
                 if self._expiry_sweep.tombstone_cursor == 0:
                     break
         removed = 0
-        for _ in range(stretches):
+        for _ in range(chunk_count):
             removed += self._expiry_sweep.remove_stale_profile_members()
             self._process_context.heartbeat_and_yield()
             if self._expiry_sweep.profile_member_cursor == 0:

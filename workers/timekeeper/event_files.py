@@ -18,14 +18,14 @@ def open_event_file(
     """Open a history or webhook event file. If its size differs from `size`, recreate it with the
     new size and copy the events over.
     """
-    before = attach_existing_file(path, kind.open_exclusive, log_error)
-    if before is not None and before.file_bytes == size:
-        return before
+    existing = attach_existing_file(path, kind.open_exclusive, log_error)
+    if existing is not None and existing.file_bytes == size:
+        return existing
     temporary = path.with_suffix(".new")
     temporary.unlink(missing_ok=True)
     kind.create(str(temporary), size).close()
     file = kind.open_exclusive(str(temporary))
-    if before is not None:
-        file.copy_from(before)
+    if existing is not None:
+        file.copy_from(existing)
     temporary.rename(path)
     return file

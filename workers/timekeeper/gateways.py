@@ -55,17 +55,17 @@ class GatewayHealthMonitor:
     """Schedules OPTIONS pings to gateways and shares their health with other nodes."""
 
     def __init__(
-        self, child: ChildProcessContext, history: EventHistoryWriter | None = None
+        self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None
     ) -> None:
-        tables = child.tables
+        tables = process_context.tables
         self._history_writer = history
-        self._process_context = child
+        self._process_context = process_context
         self._gateway_table: GatewayTable = tables.gateways
         self._gateway_definitions = GatewayDefinitionSource(
-            child.config.node.runtime_dir, tables.gateways
+            process_context.config.node.runtime_dir, tables.gateways
         )
-        self._node_id = child.config.node.id
-        self._site = child.config.node.site.encode()
+        self._node_id = process_context.config.node.id
+        self._site = process_context.config.node.site.encode()
         self._state_store = GatewayStateStore(tables.destinations, self._node_id, HybridClock())
         # per gateway: the down state last shared within the site
         self._replicated_down_flag_by_gateway: dict[str, int] = {}
@@ -81,7 +81,7 @@ class GatewayHealthMonitor:
         self._next_health_replication_at = 0.0
         self._this_node_sends_pings = self._is_tcp_tls_ready = False
         self._time_condition_updater = TimerecFlagUpdater()
-        self._register_scheduler = OutboundRegisterScheduler(child)
+        self._register_scheduler = OutboundRegisterScheduler(process_context)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Schedule OPTIONS pings to the gateways whose ping interval has passed.
@@ -122,12 +122,12 @@ class GatewayHealthMonitor:
     # -- OPTIONS pings ------------------------------------------------------------------------
 
     def _send_due_pings(self, now: float) -> None:
-        left = MAX_PINGS_PER_TICK
+        ping_budget = MAX_PINGS_PER_TICK
         for group in self._gateway_definitions.gateway_sets.values():
             for entry in group.members if group.probe_interval_s else ():
-                if left and self._is_ping_due(entry, float(group.probe_interval_s), now):
+                if ping_budget and self._is_ping_due(entry, float(group.probe_interval_s), now):
                     self._send_ping(entry, now)
-                    left -= 1
+                    ping_budget -= 1
 
     def _is_ping_due(self, entry: GatewayEntry, interval: float, now: float) -> bool:
         """Return True if a gateway should be pinged now.
@@ -150,9 +150,10 @@ class GatewayHealthMonitor:
         if entry.probing == PROBE_NEVER or (entry.probing == PROBE_WHILE_DOWN and not is_suspect):
             return False
         if is_suspect:
-            patient = self._unanswered_pings[entry.name] >= FAILED_PINGS_BEFORE_LONG_OUTAGE
+            is_long_outage = self._unanswered_pings[entry.name] >= FAILED_PINGS_BEFORE_LONG_OUTAGE
             return now - last_ping_at >= min(
-                interval, LONG_OUTAGE_PING_INTERVAL_S if patient else UNRESPONSIVE_PING_INTERVAL_S
+                interval,
+                LONG_OUTAGE_PING_INTERVAL_S if is_long_outage else UNRESPONSIVE_PING_INTERVAL_S,
             )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - last_ping_at >= interval
@@ -174,19 +175,19 @@ class GatewayHealthMonitor:
     # -- other nodes --------------------------------------------------------------------------
 
     def _sync_health_with_cluster(self, wall_ms: int) -> None:
-        known = self._state_store
+        state_store = self._state_store
         self._outdated_enable_overrides = find_outdated_enable_overrides(
-            self._gateway_definitions, known, self._outdated_enable_overrides, wall_ms
+            self._gateway_definitions, state_store, self._outdated_enable_overrides, wall_ms
         )
-        sync_gateway_disabled_flags(self._gateway_definitions, self._gateway_table, known)
+        sync_gateway_disabled_flags(self._gateway_definitions, self._gateway_table, state_store)
         if not self._gateway_definitions.gateway_sets:
             self._this_node_sends_pings = False
             return
-        known.write_state(RECORD_KIND_NODE_SITE, b"%d" % self._node_id, self._site, wall_ms)
+        state_store.write_state(RECORD_KIND_NODE_SITE, b"%d" % self._node_id, self._site, wall_ms)
         self._this_node_sends_pings = self._should_ping_for_site()
-        found = {
+        record_by_name = {
             item.gateway_or_node_key[-1]: item
-            for item in known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+            for item in state_store.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
             if item.gateway_or_node_key[0] == self._site
         }
         for entry in unique_gateway_entries(self._gateway_definitions.gateway_sets):
@@ -194,28 +195,32 @@ class GatewayHealthMonitor:
             row = self._gateway_table.find_row(name)
             if row < 0:
                 continue
-            down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
-            other = found.get(name)
+            is_down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
+            record = record_by_name.get(name)
             is_newer = (
-                other is not None
-                and other.version > self._health_record_version_by_gateway.get(entry.name, 0)
+                record is not None
+                and record.version > self._health_record_version_by_gateway.get(entry.name, 0)
             )
             # after a restart, adopt the previously shared state
             is_first = entry.name not in self._replicated_down_flag_by_gateway
-            if other is not None and is_newer and (is_first or other.writer_node != self._node_id):
-                self._apply_replicated_health_state(entry.name, row, other, wall_ms)
-                down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
-            elif down != self._replicated_down_flag_by_gateway.get(entry.name, 0):
+            if (
+                record is not None
+                and is_newer
+                and (is_first or record.writer_node != self._node_id)
+            ):
+                self._apply_replicated_health_state(entry.name, row, record, wall_ms)
+                is_down = self._gateway_table.read_u32(row, IS_DOWN_FIELD)
+            elif is_down != self._replicated_down_flag_by_gateway.get(entry.name, 0):
                 # first, so that it is repeated if this process is killed here
-                self._record_state_change(name, row, down)
-                payload = bytes((down,)) + self._gateway_table.down_reason(row)
-                known.write_state(
+                self._record_state_change(name, row, is_down)
+                payload = bytes((is_down,)) + self._gateway_table.down_reason(row)
+                state_store.write_state(
                     RECORD_KIND_GATEWAY_HEALTH, self._site + b"\0" + name, payload, wall_ms
                 )
-                other = known.get(RECORD_KIND_GATEWAY_HEALTH, self._site + b"\0" + name)
-            if other is not None:
-                self._health_record_version_by_gateway[entry.name] = other.version
-            self._replicated_down_flag_by_gateway[entry.name] = down
+                record = state_store.get(RECORD_KIND_GATEWAY_HEALTH, self._site + b"\0" + name)
+            if record is not None:
+                self._health_record_version_by_gateway[entry.name] = record.version
+            self._replicated_down_flag_by_gateway[entry.name] = is_down
 
     def _record_state_change(self, name: bytes, row: int, is_down: int) -> None:
         """Record a gateway-down or gateway-up event in the history."""
@@ -233,28 +238,30 @@ class GatewayHealthMonitor:
 
         That state was detected by another node of the site, or by this node before a restart.
         """
-        down, reason = record.payload[:1] == b"\1", record.payload[1:]
-        if health.set_gateway_health(self._gateway_table, row, down, reason, wall_ms):
-            state = "gateway is down" if down else "gateway is up again"
-            by = (
+        is_down, reason = record.payload[:1] == b"\1", record.payload[1:]
+        if health.set_gateway_health(self._gateway_table, row, is_down, reason, wall_ms):
+            state = "gateway is down" if is_down else "gateway is up again"
+            detected_by = (
                 "this node, before its restart"
                 if record.writer_node == self._node_id
                 else "another node"
             )
-            self._process_context.log.notice(state, gateway=name, reason=reason, found_by=by)
+            self._process_context.log.notice(
+                state, gateway=name, reason=reason, found_by=detected_by
+            )
 
     def _should_ping_for_site(self) -> bool:
         """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to
         the gateways.
         """
-        page, tag = (
+        cluster_state, tag = (
             self._process_context.tables.cluster,
             self._process_context.config.dialog.sharing_tag.encode(),
         )
-        if page is None:
+        if cluster_state is None:
             return True
-        if page.has_sharing_tag(tag):
-            return page.is_active_for_tag(tag)
+        if cluster_state.has_sharing_tag(tag):
+            return cluster_state.is_active_for_tag(tag)
         sites = {
             int(item.gateway_or_node_key[0]): item.payload
             for item in self._state_store.records_of_kind(RECORD_KIND_NODE_SITE)

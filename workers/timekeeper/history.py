@@ -51,19 +51,20 @@ HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
 class EventHistoryWriter:
     """Writer of the history file; expires events older than `[control] history_hours`."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_context = child
-        self._counters = child.tables.process_table.counters(child.process_row)
-        settings = child.config.control
-        self._path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
-        self._node_id = child.config.node.id
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        settings = process_context.config.control
+        self._path = process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
+        self._node_id = process_context.config.node.id
         self._retention_hours = settings.history_hours
         file_bytes = (
-            settings.history_bytes or HISTORY_BYTES_PER_PHONE * child.config.location.capacity
+            settings.history_bytes
+            or HISTORY_BYTES_PER_PHONE * process_context.config.location.capacity
         )
         self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
-        self.webhook = WebhookOutboxWriter(child)
-        self.daily_metrics = DailyMetricsSampler(child)
+        self.webhook = WebhookOutboxWriter(process_context)
+        self.daily_metrics = DailyMetricsSampler(process_context)
         self._history: History | None = None
         self._next_file_open_attempt_at = self._last_tick_at = 0.0
         self._file_open_failure_count = 0
@@ -84,19 +85,19 @@ class EventHistoryWriter:
         elif self._history is None and now >= self._next_file_open_attempt_at:
             self._next_file_open_attempt_at = now + FILE_OPEN_RETRY_DELAY_S
             try:
-                complain = self._process_context.log.error
+                log_error = self._process_context.log.error
                 self._history = open_event_file(
-                    History, self._path, self._file_size_bytes, complain
+                    History, self._path, self._file_size_bytes, log_error
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._file_open_failure_count += 1
                 self._process_context.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
-            share = self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
-            refill = share * (now - self._last_tick_at) / (self._retention_hours * 3_600)
+            quota_bytes = self._file_size_bytes / FILE_SIZE_TO_REJECTION_QUOTA_RATIO
+            refill = quota_bytes * (now - self._last_tick_at) / (self._retention_hours * 3_600)
             self._rejected_request_quota_bytes = min(
-                share, self._rejected_request_quota_bytes + refill
+                quota_bytes, self._rejected_request_quota_bytes + refill
             )
             self._last_tick_at = now
             self._history.delete_older_than(
@@ -128,7 +129,7 @@ class EventHistoryWriter:
             return
         if not self._can_record_events and events.used_bytes < events.size // 2:
             return
-        for number in range(MAX_EVENTS_PER_TICK):
+        for index in range(MAX_EVENTS_PER_TICK):
             body = events.peek()
             if body is None:
                 break
@@ -145,7 +146,7 @@ class EventHistoryWriter:
                 continue
             finally:
                 events.consume_peeked()
-            if number % EVENTS_PER_CPU_YIELD == 0:
+            if index % EVENTS_PER_CPU_YIELD == 0:
                 self._process_context.heartbeat_and_yield()
 
     def close(self) -> None:
@@ -173,9 +174,9 @@ class EventHistoryWriter:
         """Return True unless the event is a duplicate of a rejected-request event that is already
         in the history.
         """
-        is_refusal = event.code not in (0, STATUS_OK)
+        is_rejection = event.code not in (0, STATUS_OK)
         return (
-            not is_refusal
+            not is_rejection
             or self._history is None
             or self._history.find_duplicate_or_repeat(event) is None
         )
@@ -185,13 +186,13 @@ class EventHistoryWriter:
             self.daily_metrics.failures_since_update += event.occurrences
         if self._history is None:
             return
-        is_refusal = event.code not in (0, STATUS_OK)
-        if is_refusal and self._rejected_request_quota_bytes <= 0:
+        is_rejection = event.code not in (0, STATUS_OK)
+        if is_rejection and self._rejected_request_quota_bytes <= 0:
             return
         if event.node == 0:
             event = event._replace(node=self._process_context.config.node.id)
             self._replicate_event(event.encode())
-        if self._history.add(event) and is_refusal:
+        if self._history.add(event) and is_rejection:
             self._rejected_request_quota_bytes -= TYPICAL_EVENT_BYTES
 
     def _replicate_event(self, body: bytes) -> None:
@@ -224,8 +225,8 @@ class EventHistoryWriter:
         mailbox = self._process_context.clusterer_mailbox
         if mailbox is None:
             return
-        for at in range(0, len(calls), CALL_EVENTS_PER_MESSAGE):
-            batch = calls[at : at + CALL_EVENTS_PER_MESSAGE]
+        for start in range(0, len(calls), CALL_EVENTS_PER_MESSAGE):
+            batch = calls[start : start + CALL_EVENTS_PER_MESSAGE]
             if not mailbox.put(bytes((InternalMessage.HISTORY_EVENTS,)) + join_events(batch)):
                 self._counters.add(EVENTS_LOST, len(batch))
 

@@ -64,9 +64,9 @@ class SystemLoadSampler:
     FEEDBACK pipes and removes unused pipes.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._rate_limit_table = child.tables.pipes
-        self._process_context = child
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._rate_limit_table = process_context.tables.pipes
+        self._process_context = process_context
         self._last_cpu_ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
         self._cpu_load = 0.0
         self._next_cpu_sample_at = 0.0
@@ -96,7 +96,7 @@ class SystemLoadSampler:
             format_proc_net_address(listener)
             for listener in self._process_context.config.listen.udp
         }
-        waiting = sum(
+        queued_bytes = sum(
             receive_queue_bytes(read_proc_file(path), names) for path in PROC_NET_UDP_FILES
         )
         if now >= self._next_cpu_sample_at:
@@ -106,7 +106,7 @@ class SystemLoadSampler:
             self._last_cpu_ticks = ticks
             self.update_feedback_rate_limits(self._cpu_load, int(now * 1_000))
         pipe_view.store_load_sample(
-            self._rate_limit_table, self._cpu_load, waiting, int(now * 1_000)
+            self._rate_limit_table, self._cpu_load, queued_bytes, int(now * 1_000)
         )
 
     def update_feedback_rate_limits(self, load: float, now_ms: int) -> None:
@@ -142,8 +142,8 @@ class CpuUsage(NamedTuple):
 class CpuUsageAverage:
     """Moving average of CPU usage over a fixed number of samples."""
 
-    def __init__(self, window_size: int, workers: int, all: int) -> None:
-        self.gauge_columns = workers, all  # the gauges that publish it
+    def __init__(self, window_size: int, workers: int, all_processes: int) -> None:
+        self.gauge_columns = workers, all_processes  # the gauges that publish it
         self._window_size = window_size
         self._samples: deque[CpuUsage] = deque()
         self._cpu_percent_sums = [0.0, 0.0]
@@ -184,12 +184,12 @@ class ProcessCpuSampler:
     """Samples each process's CPU usage every second and publishes averages up to 10 minutes."""
 
     def __init__(
-        self, child: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns
+        self, process_context: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns
     ) -> None:
-        self._process_context = child
+        self._process_context = process_context
         self._read_cpu_time_ns = time_of
-        self._process_table = child.tables.process_table
-        self._counters = self._process_table.counters(child.process_row)
+        self._process_table = process_context.tables.process_table
+        self._counters = self._process_table.counters(process_context.process_row)
         self._cpu_ns_by_pid: dict[int, int] = {}  # CPU time by PID
         self._averages = (
             CpuUsageAverage(1, counters.LOAD, counters.LOAD_ALL),
@@ -208,26 +208,26 @@ class ProcessCpuSampler:
         for average in self._averages:
             for column, value in zip(average.gauge_columns, average.percentages, strict=True):
                 self._counters.set(column, value)
-        used = self._process_context.tables.location.used_bytes
-        if used > self._counters.get(counters.SHMEM_MAX_USED_SIZE):
-            self._counters.set(counters.SHMEM_MAX_USED_SIZE, used)
+        used_bytes = self._process_context.tables.location.used_bytes
+        if used_bytes > self._counters.get(counters.SHMEM_MAX_USED_SIZE):
+            self._counters.set(counters.SHMEM_MAX_USED_SIZE, used_bytes)
 
     def _sample(self, elapsed_s: float) -> None:
         """Measure each process's CPU usage since the last sample and add it to the moving averages.
 
         A process that has just started is first included in the next sample.
         """
-        before, self._cpu_ns_by_pid = self._cpu_ns_by_pid, {}
+        previous_cpu_ns, self._cpu_ns_by_pid = self._cpu_ns_by_pid, {}
         workers, all_processes = [], []
         for row, pid in self._process_table.pids().items():
-            used = self._cpu_ns_by_pid[pid] = self._read_cpu_time_ns(pid)
-            if pid not in before or used < before[pid]:  # new, or gone
+            cpu_ns = self._cpu_ns_by_pid[pid] = self._read_cpu_time_ns(pid)
+            if pid not in previous_cpu_ns or cpu_ns < previous_cpu_ns[pid]:  # new, or gone
                 continue
-            share = 100 * (used - before[pid]) / 1e9 / elapsed_s
-            all_processes.append(share)
+            percent = 100 * (cpu_ns - previous_cpu_ns[pid]) / 1e9 / elapsed_s
+            all_processes.append(percent)
             if row >= FIRST_WORKER_PROCESS_TABLE_ROW:
-                workers.append(share)
+                workers.append(percent)
         if all_processes:
-            share_now = CpuUsage(mean(workers), mean(all_processes))
+            usage = CpuUsage(mean(workers), mean(all_processes))
             for average in self._averages:
-                average.add_sample(share_now)
+                average.add_sample(usage)

@@ -57,53 +57,59 @@ MAX_RECORD_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 ERROR_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines about the same condition
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run the timekeeper's periodic tasks until told to stop; return the exit code."""
-    history = EventHistoryWriter(child)
-    sweeper = TableSweeper(child, history)
-    dialogs = DialogMaintenance(child, history)
-    gateways = GatewayHealthMonitor(child, history)
-    cdr_probe = CdrFileHealthCheck(child)
-    gauge = SystemLoadSampler(child)
-    load = ProcessCpuSampler(child)
-    next_turn = time.monotonic() + TICK_INTERVAL_S
-    child.log.debug("timekeeper started")
+    history = EventHistoryWriter(process_context)
+    sweeper = TableSweeper(process_context, history)
+    dialogs = DialogMaintenance(process_context, history)
+    gateways = GatewayHealthMonitor(process_context, history)
+    cdr_probe = CdrFileHealthCheck(process_context)
+    load_sampler = SystemLoadSampler(process_context)
+    cpu_sampler = ProcessCpuSampler(process_context)
+    next_tick_at = time.monotonic() + TICK_INTERVAL_S
+    process_context.log.debug("timekeeper started")
 
-    def turn(now: float, wall_ms: int) -> int:
-        nonlocal next_turn
-        gauge.tick(now)
-        load.tick(now)
+    def tick(now: float, wall_ms: int) -> int:
+        nonlocal next_tick_at
+        load_sampler.tick(now)
+        cpu_sampler.tick(now)
         gateways.tick(now, wall_ms)
         dialogs.report_answered_calls(now, wall_ms)
-        if now >= next_turn:
-            next_turn = now + TICK_INTERVAL_S
+        if now >= next_tick_at:
+            next_tick_at = now + TICK_INTERVAL_S
             history.tick(now, wall_ms)
             sweeper.tick(now, wall_ms // 1_000)
             dialogs.tick(now, wall_ms)
             cdr_probe.tick(now)
-        has_gateways = child.config.gateways or child.tables.gateways.snapshot_generation
-        if gauge.has_load_based_rate_limits or has_gateways or dialogs.reports_answered_calls:
+        has_gateways = (
+            process_context.config.gateways or process_context.tables.gateways.snapshot_generation
+        )
+        if (
+            load_sampler.has_load_based_rate_limits
+            or has_gateways
+            or dialogs.reports_answered_calls
+        ):
             return int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)
-        return max(1, ceil(1_000 * (next_turn - time.monotonic())))
+        return max(1, ceil(1_000 * (next_tick_at - time.monotonic())))
 
-    return run_periodic_loop(child, turn)
+    return run_periodic_loop(process_context, tick)
 
 
 class TableSweeper:
     """Removes expired bindings, tombstones and other stale records from the shared tables."""
 
     def __init__(
-        self, child: ChildProcessContext, history: EventHistoryWriter | None = None
+        self, process_context: ChildProcessContext, history: EventHistoryWriter | None = None
     ) -> None:
-        self._process_context = child
+        self._process_context = process_context
         self._event_history_writer = history
-        self._location_table: LocationTable = child.tables.location
-        self._counters = child.tables.process_table.counters(child.process_row)
-        self._is_location_replicated = child.config.is_content_replicated("location")
+        self._location_table: LocationTable = process_context.tables.location
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
+        self._is_location_replicated = process_context.config.is_content_replicated("location")
         self._tombstone_collector = TombstoneCollector(self._location_table)
-        self._sweep_schedule = ExpirySweepSchedule(child, self._location_table)
+        self._sweep_schedule = ExpirySweepSchedule(process_context, self._location_table)
         self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
-        self._error_logger = ErrorCounterLogger(child)
+        self._error_logger = ErrorCounterLogger(process_context)
 
     def tick(self, now: float, now_wall: int) -> None:
         """Remove expired records from the shared tables and log errors; runs once a second."""
@@ -126,10 +132,10 @@ class TableSweeper:
                 MAX_SWEEP_INTERVAL_S, self._location_table.count / SWEEP_RECORDS_PER_SECOND
             )
             self._next_sweep_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
-            is_over = self._sweep_schedule.is_sweep_needed(now_wall)
-            if is_over:
+            is_sweep_due = self._sweep_schedule.is_sweep_needed(now_wall)
+            if is_sweep_due:
                 self.remove_expired_bindings(now_wall)
-            if is_over or now >= self._next_tombstone_sweep_at:
+            if is_sweep_due or now >= self._next_tombstone_sweep_at:
                 self._next_tombstone_sweep_at = now + MAX_SWEEP_INTERVAL_S
                 self.sweep_tombstones(now_wall)
                 self._purge_deleted_gateway_states(now_wall)
@@ -140,9 +146,9 @@ class TableSweeper:
         """Purge the deletion markers (tombstones) of removed registrations if they take up too much
         of the location table.
         """
-        before = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
+        cutoff = self._binding_expiry_cutoffs(now_wall).tombstone_cutoff
         for _ in range(SWEEP_RECORDS_PER_SECOND // RECORDS_PER_TOMBSTONE_SCAN_BATCH):
-            self._tombstone_collector.scan_next_batch(before, RECORDS_PER_TOMBSTONE_SCAN_BATCH)
+            self._tombstone_collector.scan_next_batch(cutoff, RECORDS_PER_TOMBSTONE_SCAN_BATCH)
             self._process_context.heartbeat_and_yield()
             if not self._tombstone_collector.is_scanning:
                 break
@@ -154,22 +160,22 @@ class TableSweeper:
 
     def _purge_deleted_gateway_states(self, now_wall: int) -> None:
         """Purge deleted gateway state records once every node has received the deletion."""
-        tables, before = (
+        tables, cutoff = (
             self._process_context.tables,
             self._version_received_by_all_nodes(GATEWAY_STATES_DATA_NAME),
         )
         try:
-            destinations.sweep_tombstones(tables.destinations, now_wall, before)
+            destinations.sweep_tombstones(tables.destinations, now_wall, cutoff)
         except LockTimeout:  # the next sweep finds them again
             self._counters.add(counters.LOCK_TIMEOUTS)
 
     def sweep_script_tables(self) -> None:
         """Remove expired entries from the policies' script tables."""
         tables = self._process_context.tables
-        me, grace_s = self._process_context.config.node.id, 0
+        node_id, grace_s = self._process_context.config.node.id, 0
         if tables.cluster is not None:
-            me, grace_s, _ = tables.cluster.expiry_cutoffs()
-        cutoffs = me, grace_s, self._version_received_by_all_nodes(SCRIPT_TABLES_DATA_NAME)
+            node_id, grace_s, _ = tables.cluster.expiry_cutoffs()
+        cutoffs = node_id, grace_s, self._version_received_by_all_nodes(SCRIPT_TABLES_DATA_NAME)
         for records in tables.script_tables.values():
             try:
                 script_table.delete_expired_records(
@@ -195,16 +201,16 @@ class TableSweeper:
 
     def expire_lookup_cache(self, now_wall: int) -> None:
         """Remove expired entries from the cache of database lookups."""
-        access = self._process_context.tables.access_tables
-        if access is None:
+        access_tables = self._process_context.tables.access_tables
+        if access_tables is None:
             return
         for keys in iter_batches(
-            partial(access.query_cache.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH
+            partial(access_tables.query_cache.scan_expired, now_wall), EXPIRED_KEYS_PER_BATCH
         ):
             for key in keys:
-                self._expire_cache_entry(access.query_cache, key, now_wall)
+                self._expire_cache_entry(access_tables.query_cache, key, now_wall)
             self._process_context.heartbeat_and_yield()
-        reclaim_leaked_slots(access.query_cache, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
+        reclaim_leaked_slots(access_tables.query_cache, SLOTS_CHECKED_FOR_LEAKS_PER_TICK)
 
     def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
         commit_stamp = cache.read_with_commit_stamp(key)[1]
@@ -236,16 +242,16 @@ class TableSweeper:
         config, tables = self._process_context.config, self._process_context.tables
         cutoffs = standalone_expiry_cutoffs(config.node.id, now_wall)
         if tables.cluster is not None and self._is_location_replicated:
-            node, grace, before = tables.cluster.expiry_cutoffs(
+            node, grace, tombstone_cutoff = tables.cluster.expiry_cutoffs(
                 config.location.sharing_tag.encode()
             )
-            cutoffs = BindingExpiryCutoffs(node, now_wall, grace, before)
+            cutoffs = BindingExpiryCutoffs(node, now_wall, grace, tombstone_cutoff)
         if config.storage.mode in MIRRORED_TO_DB_MODES:
-            before = min(
+            tombstone_cutoff = min(
                 cutoffs.tombstone_cutoff,
                 persisted_removal_version(tables.storage_status.read(), LOCATION),
             )
-            cutoffs = cutoffs._replace(tombstone_cutoff=before)
+            cutoffs = cutoffs._replace(tombstone_cutoff=tombstone_cutoff)
         return cutoffs
 
     def _expire_aor_bindings(self, key: bytes, cutoffs: BindingExpiryCutoffs) -> int:
@@ -267,10 +273,10 @@ class ErrorCounterLogger:
     counters and logs each at most once a minute.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_table = child.tables.process_table
-        self._location_table: LocationTable = child.tables.location
-        self._log = child.log
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_table = process_context.tables.process_table
+        self._location_table: LocationTable = process_context.tables.location
+        self._log = process_context.log
         self._last_logged_by_counter: dict[int, tuple[int, float]] = {
             column: (self._process_table.counter_total(column), -ERROR_LOG_INTERVAL_S)
             for column in (
@@ -287,22 +293,22 @@ class ErrorCounterLogger:
     def tick(self, now: float) -> None:
         """Log each error, such as "location table full", whose counter has increased."""
         log, table = self._log, self._location_table
-        if refused := self._increase_since_last_logged(counters.TABLE_FULL, now):
+        if rejected := self._increase_since_last_logged(counters.TABLE_FULL, now):
             users, _ = table.count_aors_and_bindings()
             fields = {"registered": users, "removed": table.count - users}
-            log.error("location table full", refused=refused, **fields, capacity=table.capacity)
-        if refused := self._increase_since_last_logged(counters.TRANSACTIONS_REFUSED, now):
-            log.error("too many transactions", refused=refused)
+            log.error("location table full", refused=rejected, **fields, capacity=table.capacity)
+        if rejected := self._increase_since_last_logged(counters.TRANSACTIONS_REFUSED, now):
+            log.error("too many transactions", refused=rejected)
         if lost := self._increase_since_last_logged(counters.INBOX_FULL, now):
             log.error("inbox full", lost=lost)
         if lost := self._increase_since_last_logged(counters.RECEIVE_DROPS, now):
             log.error("receive queue full", lost=lost)
-        if damaged := self._increase_since_last_logged(counters.CORRUPT_RECORDS, now):
-            log.error("record unreadable", times=damaged)
-        if forgotten := self._increase_since_last_logged(counters.REMOVALS_FORGOTTEN, now):
-            log.warning("tombstones dropped early", records=forgotten, capacity=table.capacity)
-        if refused := self._increase_since_last_logged(counters.PIPES_FULL, now):
-            log.error("pipe table full", refused=refused)
+        if corrupt := self._increase_since_last_logged(counters.CORRUPT_RECORDS, now):
+            log.error("record unreadable", times=corrupt)
+        if lost_removals := self._increase_since_last_logged(counters.REMOVALS_FORGOTTEN, now):
+            log.warning("tombstones dropped early", records=lost_removals, capacity=table.capacity)
+        if rejected := self._increase_since_last_logged(counters.PIPES_FULL, now):
+            log.error("pipe table full", refused=rejected)
 
     def _increase_since_last_logged(self, column: int, now: float) -> int:
         """Return by how much an error counter has grown since it was last logged.
@@ -311,11 +317,11 @@ class ErrorCounterLogger:
         because this call records that increase as logged.
         """
         total = self._process_table.counter_total(column)
-        logged, at = self._last_logged_by_counter[column]
-        if total < logged:  # it was reset
-            logged = 0
-            self._last_logged_by_counter[column] = logged, at
-        if total == logged or now - at < ERROR_LOG_INTERVAL_S:
+        logged_total, logged_at = self._last_logged_by_counter[column]
+        if total < logged_total:  # it was reset
+            logged_total = 0
+            self._last_logged_by_counter[column] = logged_total, logged_at
+        if total == logged_total or now - logged_at < ERROR_LOG_INTERVAL_S:
             return 0
         self._last_logged_by_counter[column] = total, now
-        return total - logged
+        return total - logged_total

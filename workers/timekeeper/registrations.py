@@ -44,9 +44,9 @@ MAX_REGISTERS_PER_TICK: Final = 50
 class OutboundRegisterScheduler:
     """Checks once a second which outbound registrations are due, and starts them."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_context = child
-        self._gateway_table = child.tables.gateways
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._gateway_table = process_context.tables.gateways
         # by gateway: registrations that may be active
         self._sent_registrations: dict[str, GatewayRegistration] = {}
 
@@ -59,24 +59,24 @@ class OutboundRegisterScheduler:
         }
         for name in self._sent_registrations.keys() - entries.keys():
             self._unregister_old_account(self._sent_registrations.pop(name))
-        left = MAX_REGISTERS_PER_TICK
+        register_budget = MAX_REGISTERS_PER_TICK
         for entry in entries.values():
             row = self._gateway_table.find_row(entry.name.encode())
-            if row < 0 or not left:
+            if row < 0 or not register_budget:
                 continue
             if not self._should_this_node_register(entry, is_active_node):
                 self._gateway_table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
                 self._sent_registrations.pop(entry.name, None)
             elif self._gateway_table.is_disabled(row):
-                left -= self._unregister(entry, row, wall)
+                register_budget -= self._unregister(entry, row, wall)
             else:
-                left -= self._register(entry, row, wall)
+                register_budget -= self._register(entry, row, wall)
 
     def _should_this_node_register(self, entry: GatewayEntry, is_active_node: bool) -> bool:
-        page, tag = self._process_context.tables.cluster, entry.tag.encode()
+        cluster_state, tag = self._process_context.tables.cluster, entry.tag.encode()
         return (
-            page.is_active_for_tag(tag)
-            if page is not None and page.has_sharing_tag(tag)
+            cluster_state.is_active_for_tag(tag)
+            if cluster_state is not None and cluster_state.has_sharing_tag(tag)
             else is_active_node
         )
 
@@ -86,7 +86,7 @@ class OutboundRegisterScheduler:
         One is needed for the first registration, a refresh, a retry after a failure, or changed
         account settings.
         """
-        before, registration = (
+        previous, registration = (
             self._sent_registrations.get(entry.name),
             self._build_registration(entry),
         )
@@ -96,16 +96,16 @@ class OutboundRegisterScheduler:
         if not is_new and not self._is_register_due(row, wall):
             return False
         if (
-            before is not None
-            and before.registrar_aor_and_contact != registration.registrar_aor_and_contact
+            previous is not None
+            and previous.registrar_aor_and_contact != registration.registrar_aor_and_contact
         ):
-            self._unregister_old_account(before)
+            self._unregister_old_account(previous)
         has_failed = (
-            before is not None
+            previous is not None
             and self._gateway_table.read_u32(row, REGISTRATION_STATE_FIELD)
             in FAILED_REGISTRATION_STATES
         )
-        attempt = 1 + before.attempt if before is not None and has_failed and not is_new else 1
+        attempt = 1 + previous.attempt if previous is not None and has_failed and not is_new else 1
         self._send_register(registration._replace(attempt=attempt), row, STATE_REGISTERING, wall)
         return True
 
@@ -115,9 +115,11 @@ class OutboundRegisterScheduler:
         if state in {STATE_NOT_REGISTERED, *UNREGISTERING_STATES}:
             return True
         if state == STATE_REGISTERED:
-            until = self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD)
-            whole = until - sent_at
-            return wall >= until - max(int(REFRESH_MARGIN_FRACTION * whole), min(2, whole // 2))
+            registered_until = self._gateway_table.read_u64(row, REGISTERED_UNTIL_FIELD)
+            lifetime = registered_until - sent_at
+            return wall >= registered_until - max(
+                int(REFRESH_MARGIN_FRACTION * lifetime), min(2, lifetime // 2)
+            )
         return wall >= sent_at + (
             REGISTER_RETRY_DELAY_S
             if state in FAILED_REGISTRATION_STATES
@@ -157,9 +159,9 @@ class OutboundRegisterScheduler:
         self._send_to_worker(previous.as_unregistration._replace(cseq=cseq))
 
     def _build_registration(self, entry: GatewayEntry) -> GatewayRegistration:
-        started = self._process_context.tables.process_table.read_row(0).started_at
+        started_at = self._process_context.tables.process_table.read_row(0).started_at
         node_id = self._process_context.config.node.id
-        call_id = f"register-{started:x}-{entry.name.encode().hex()}@node{node_id}"
+        call_id = f"register-{started_at:x}-{entry.name.encode().hex()}@node{node_id}"
         entry = entry._replace(registrar=entry.registrar or entry.uri)
         return GatewayRegistration(call_id, 0, 1, entry)
 
@@ -171,14 +173,14 @@ class OutboundRegisterScheduler:
         The registration state is set first, so that it cannot overwrite the worker's result.
         """
         table = self._gateway_table
-        before = table.read_u32(row, REGISTRATION_STATE_FIELD)
+        old_state = table.read_u32(row, REGISTRATION_STATE_FIELD)
         registration = registration._replace(
             cseq=table.read_u32(row, REGISTER_CSEQ_FIELD) + CSEQS_RESERVED_PER_REGISTRATION
         )
         table.write_u32(row, REGISTER_CSEQ_FIELD, registration.cseq)
         table.write_u32(row, REGISTRATION_STATE_FIELD, state)
         if not self._send_to_worker(registration):
-            table.write_u32(row, REGISTRATION_STATE_FIELD, before)
+            table.write_u32(row, REGISTRATION_STATE_FIELD, old_state)
             return
         table.write_u64(row, REGISTERED_AT_FIELD, wall)
         if registration.entry.register:

@@ -21,8 +21,8 @@ class ExpirySweepSchedule:
     rule R10).
     """
 
-    def __init__(self, child: ChildProcessContext, table: SharedHashTable) -> None:
-        self._process_context = child
+    def __init__(self, process_context: ChildProcessContext, table: SharedHashTable) -> None:
+        self._process_context = process_context
         self._table = table
         self._last_seen_table_change_position = -1  # change ring position at the last check
         self._earliest_expiry_at = -1  # earliest record deadline; -1 if unknown
@@ -41,11 +41,11 @@ class ExpirySweepSchedule:
         return now >= self._earliest_expiry_at
 
     def _earliest_deadline(self) -> int:
-        first, cursor = NO_EXPIRY, -1
+        earliest, cursor = NO_EXPIRY, -1
         while cursor:
-            found, cursor = earliest_expiry(
+            chunk_earliest, cursor = earliest_expiry(
                 self._table, max(cursor, 0), HASH_BUCKETS_PER_SCAN_CHUNK
             )
-            first = min(first, found)
+            earliest = min(earliest, chunk_earliest)
             self._process_context.heartbeat_and_yield()
-        return first
+        return earliest

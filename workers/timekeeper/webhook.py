@@ -86,11 +86,11 @@ class WebhookOutboxWriter:
     `on_event`, the event is also sent to a worker.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_context = child
-        self._path = child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._path = process_context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
         self._next_outbox_open_attempt_at = 0.0
-        self._counters = child.tables.process_table.counters(child.process_row)
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
         self._file_open_failure_count = 0
         self._rejected_request_events_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
@@ -170,10 +170,10 @@ class WebhookOutboxWriter:
         ):
             self._counters.add(WEBHOOK_DROPPED)
         else:
-            found = ((key, getattr(event, field)) for key, field in fields.items())
+            field_values = ((key, getattr(event, field)) for key, field in fields.items())
             data = {
                 key: decode_utf8_for_json(item) if isinstance(item, bytes) else item
-                for key, item in found
+                for key, item in field_values
             }
             # another node may report the same expiry; keep the IDs equal
             if event.kind != EventKind.EXPIRED:
@@ -232,13 +232,15 @@ class AnsweredCallReporter:
     """
 
     def __init__(
-        self, child: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter
+        self, process_context: ChildProcessContext, store: DialogStore, writer: WebhookOutboxWriter
     ) -> None:
-        self._process_context = child
+        self._process_context = process_context
         self._dialog_store = store
         self._webhook_writer = writer
-        self._cdr_variables = [name.encode() for name in child.config.dialog.cdr_variables]
-        self._table_change_reader = ChangeReader(child.tables.changes)
+        self._cdr_variables = [
+            name.encode() for name in process_context.config.dialog.cdr_variables
+        ]
+        self._table_change_reader = ChangeReader(process_context.tables.changes)
         # the whole table was scanned; only changes matter now
         self._has_scanned_all_dialogs = False
         self._sharing_tag_change_count = 0
@@ -259,17 +261,17 @@ class AnsweredCallReporter:
             return
         cluster = self._process_context.tables.cluster
         tags = 0 if cluster is None else cluster.sharing_tag_change_count()
-        is_whole = self._has_scanned_all_dialogs and tags == self._sharing_tag_change_count
+        is_up_to_date = self._has_scanned_all_dialogs and tags == self._sharing_tag_change_count
         self._sharing_tag_change_count = tags
         self._min_answer_time_to_report_ms = (
             self._webhook_writer.processed_until_ms or wall_ms
         ) - MAX_ANSWER_DETECTION_DELAY_MS
         self._reported_answer_times = {
-            key: at
-            for key, at in self._reported_answer_times.items()
-            if at >= self._min_answer_time_to_report_ms
+            key: answered_ms
+            for key, answered_ms in self._reported_answer_times.items()
+            if answered_ms >= self._min_answer_time_to_report_ms
         }
-        if not (is_whole and self._check_changed_dialogs(now)):
+        if not (is_up_to_date and self._check_changed_dialogs(now)):
             self._table_change_reader.skip_to_ring_head()
             for records in iter_batches(self._dialog_store.table.scan, DIALOGS_PER_SCAN_BATCH):
                 for key, payload in records:

@@ -134,11 +134,11 @@ class TcpHepCollector(TraceCollector):
             return
         if self.sock is None:
             self.sock = self.create_socket()
-        found = self.sock.connect_ex(self.address)
-        if found in CONNECTED_ERRNOS:
+        error_code = self.sock.connect_ex(self.address)
+        if error_code in CONNECTED_ERRNOS:
             self.is_connected = True
-        elif found not in CONNECT_IN_PROGRESS_ERRNOS:
-            raise OSError(found, os.strerror(found))
+        elif error_code not in CONNECT_IN_PROGRESS_ERRNOS:
+            raise OSError(error_code, os.strerror(error_code))
 
     def _check_peer_closed(self) -> None:
         assert self.sock is not None

@@ -42,27 +42,27 @@ PERMANENT_HEP_TRACE_MASK_BIT: Final = 0  # the bit of [trace] hep
 IPV6_FAMILY_BYTE: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run the tracer until told to stop; return the exit code."""
-    tracer = Tracer(child)
-    child.heartbeat()
+    tracer = Tracer(process_context)
+    process_context.heartbeat()
     os.nice(TRACER_NICE_VALUE)
-    return run_periodic_loop(child, tracer.run_iteration)
+    return run_periodic_loop(process_context, tracer.run_iteration)
 
 
 class Tracer:
     """Manages this node's active traces and forwards traced messages to their collectors."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_context = child
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
         self._shared_active_trace_list, self._traced_message_ring = (
-            child.tables.traces,
-            child.tables.traced_messages,
+            process_context.tables.traces,
+            process_context.tables.traced_messages,
         )
-        self._counters = child.tables.process_table.counters(child.process_row)
+        self._counters = process_context.tables.process_table.counters(process_context.process_row)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
         self._is_permanent_hep_trace_enabled = (
-            child.tables.trace_disabled_revision.read() != self._config_revision
+            process_context.tables.trace_disabled_revision.read() != self._config_revision
         )  # [trace] hep
         # the bit of the last trace that began
         self._last_allocated_trace_mask_bit = PERMANENT_HEP_TRACE_MASK_BIT
@@ -71,9 +71,9 @@ class Tracer:
             if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_COLLECTOR)):
                 self._collectors[trace.number] = create_trace_collector(trace, time.monotonic())
                 self._last_allocated_trace_mask_bit = trace.number
-        self._traced_message_recorder = TracedMessageRecorder(child)
-        self._set_permanent_hep_collector(child.config.trace.hep)
-        child.prepare_reload = self._prepare_reload
+        self._traced_message_recorder = TracedMessageRecorder(process_context)
+        self._set_permanent_hep_collector(process_context.config.trace.hep)
+        process_context.prepare_reload = self._prepare_reload
 
     @property
     def _config_revision(self) -> bytes:
@@ -86,8 +86,8 @@ class Tracer:
             self._process_context.process_row
         )
 
-    def _prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
-        hep_address = child.config.trace.hep
+    def _prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
+        hep_address = process_context.config.trace.hep
 
         def commit() -> None:
             self._is_permanent_hep_trace_enabled = True
@@ -126,14 +126,18 @@ class Tracer:
             return
         size = 28 if addresses[0] == IPV6_FAMILY_BYTE else 16
         local, remote = addresses[:size], addresses[size:]
-        source, to = (local, remote) if trace_mask & OUTGOING_MESSAGE_FLAG else (remote, local)
+        source, destination = (
+            (local, remote) if trace_mask & OUTGOING_MESSAGE_FLAG else (remote, local)
+        )
         is_stream = len(remote) > size
         message = hep.redact_secrets(data)
         node = self._process_context.config.node.id
-        packet = hep.encode_hep(source, to, is_stream, timestamp_ns, node, message)
+        packet = hep.encode_hep(source, destination, is_stream, timestamp_ns, node, message)
         for collector in collectors:
             collector.send(packet)
-        self._traced_message_recorder.store_message(source, to, timestamp_ns // 1_000, message)
+        self._traced_message_recorder.store_message(
+            source, destination, timestamp_ns // 1_000, message
+        )
         self._counters.add(TRACED, 1)
 
     # -- starting and stopping traces --------------------------------------------------------------
@@ -159,15 +163,15 @@ class Tracer:
             self._set_permanent_hep_collector(self._process_context.config.trace.hep)
 
     def _allocate_trace_mask_bit(self) -> int:
-        number = self._last_allocated_trace_mask_bit
-        while number in {
+        bit = self._last_allocated_trace_mask_bit
+        while bit in {
             *self._collectors,
             PERMANENT_HEP_TRACE_MASK_BIT,
             self._last_allocated_trace_mask_bit,
         }:
-            number = number % TRACE_MASK_BIT_COUNT + 1
-        self._last_allocated_trace_mask_bit = number
-        return number
+            bit = bit % TRACE_MASK_BIT_COUNT + 1
+        self._last_allocated_trace_mask_bit = bit
+        return bit
 
     def _start_trace(self, trace: Trace, now: float) -> None:
         self._collectors[trace.number] = create_trace_collector(trace, now)
@@ -189,11 +193,11 @@ class Tracer:
         self._process_context.tables.trace_disabled_revision.write(
             b"" if self._is_permanent_hep_trace_enabled else self._config_revision
         )
-        before = self._collectors.get(PERMANENT_HEP_TRACE_MASK_BIT)
-        if before is not None and (
-            not self._is_permanent_hep_trace_enabled or before.trace.collector != hep_address
+        previous = self._collectors.get(PERMANENT_HEP_TRACE_MASK_BIT)
+        if previous is not None and (
+            not self._is_permanent_hep_trace_enabled or previous.trace.collector != hep_address
         ):
-            before.close()
+            previous.close()
             del self._collectors[PERMANENT_HEP_TRACE_MASK_BIT]
         if (
             hep_address is not None

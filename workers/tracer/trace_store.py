@@ -23,9 +23,9 @@ class TracedMessageRecorder:
     The file is created on first use, and messages are kept for `[control] history_hours`.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._process_context = child
-        self._path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
+        self._path = process_context.config.node.runtime_dir / TRACED_MESSAGES_FILE
         self._file: TracedMessageStore | None = None
         self._next_expiry_check_at = 0.0
         self._has_file_error = False
@@ -38,14 +38,14 @@ class TracedMessageRecorder:
             return
         if self._file is None and not self._has_file_error:
             self._open()
-        found = find_call_id_offsets(message)
-        if self._file is None or found <= 0:
+        offsets = find_call_id_offsets(message)
+        if self._file is None or offsets <= 0:
             return
         source_hostport, destination_hostport = (
             address_from_sockaddr(source).hostport,
             address_from_sockaddr(destination).hostport,
         )
-        call_id = message[found >> 16 : found & 0xFFFF]
+        call_id = message[offsets >> 16 : offsets & 0xFFFF]
         self._file.store(
             TracedMessage(at_us, source_hostport, destination_hostport, call_id, message)
         )

@@ -88,9 +88,9 @@ class AnycastRouter:
         ID, so it matches the Via of every node. Call this after the worker's addresses have been
         set or changed.
         """
-        own_end = len(b"%d" % self.node_id + BRANCH_PARAM)
+        suffix_length = len(b"%d" % self.node_id + BRANCH_PARAM)
         self.via_prefixes_without_node_id = [
-            via[5:-own_end] for via in self.worker.identity.via_prefixes
+            via[5:-suffix_length] for via in self.worker.identity.via_prefixes
         ]
 
     def forward_if_owned_by_other_node(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
@@ -178,10 +178,12 @@ class AnycastRouter:
     def _response_owner_node(self, listener: int, response: bytes) -> int:
         """Return the ID of the node named in a response's Via, or 0 if there is none."""
         via = self.via_prefixes_without_node_id[listener]
-        at = response.find(via)
-        if at < 0:
+        position = response.find(via)
+        if position < 0:
             return 0
-        digits = response[at + len(via) : at + len(via) + MAX_NODE_ID_DIGITS + 1].partition(b";")[0]
+        digits = response[
+            position + len(via) : position + len(via) + MAX_NODE_ID_DIGITS + 1
+        ].partition(b";")[0]
         return int(digits) if digits.isdigit() and len(digits) <= MAX_NODE_ID_DIGITS else 0
 
     def find_request_owner_node(self, request: bytes) -> int:
@@ -213,10 +215,10 @@ class AnycastRouter:
         message = parse(request)
         if not message.to_tag:
             return False
-        names_us = TOPOLOGY_HIDING_PARAM in move_user_part_to_parameters(
+        has_hiding_param = TOPOLOGY_HIDING_PARAM in move_user_part_to_parameters(
             message.request_uri
         ) or decode_b2bua_tag(self.worker.signer, message.to_tag)
-        return bool(names_us) and unhide_request(self.worker, message) is None
+        return bool(has_hiding_param) and unhide_request(self.worker, message) is None
 
     def _invite_owner_node(self, request: bytes) -> int:
         """Return the ID of the node that has the INVITE transaction for an INVITE, CANCEL or ACK.
@@ -228,12 +230,12 @@ class AnycastRouter:
         if tracker is None:
             return 0
         message = parse(request)
-        found = tracker.match_invite(message, message.branch)
-        if found is None:
-            found = tracker.match_dialog(message)
-            if found is not None and _is_initial_ack(message, found):
+        match = tracker.match_invite(message, message.branch)
+        if match is None:
+            match = tracker.match_dialog(message)
+            if match is not None and _is_initial_ack(message, match):
                 return 0
-        if found is None:
+        if match is None:
             node = (
                 self.owner_node_by_pending_invite.get(stored_request_key(message), 0)
                 if self.owner_node_by_pending_invite
@@ -242,9 +244,9 @@ class AnycastRouter:
             return node or (
                 OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0
             )
-        by_owner = found.state in (DialogState.EARLY, DialogState.DELETED)
+        by_owner = match.state in (DialogState.EARLY, DialogState.DELETED)
         return get_u16(
-            found.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET
+            match.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET
         )
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
@@ -306,25 +308,27 @@ class RequestAwaitingDialog(TimerOwner):
 
 def _is_initial_ack(message: Message, call: Dialog) -> bool:
     """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
-    first = get_u32(call.encoded_record, INVITE_CSEQ_OFFSET)
-    return message.method == "ACK" and call.from_caller and message.cseq == first
+    invite_cseq = get_u32(call.encoded_record, INVITE_CSEQ_OFFSET)
+    return message.method == "ACK" and call.from_caller and message.cseq == invite_cseq
 
 
 def _nonce_issuer_node_id(request: bytes) -> int:
     """Return the ID of the node that issued the nonce in a request's credentials, or 0."""
-    found = None if request.startswith(b"ACK ") else NODE_ID_IN_NONCE_PATTERN.search(request)
-    return 0 if found is None else int(found[1], 16)
+    match = None if request.startswith(b"ACK ") else NODE_ID_IN_NONCE_PATTERN.search(request)
+    return 0 if match is None else int(match[1], 16)
 
 
 def setup_anycast_router(
-    child: ChildProcessContext, worker: WorkerContext, existing_router: AnycastRouter | None = None
+    process_context: ChildProcessContext,
+    worker: WorkerContext,
+    existing_router: AnycastRouter | None = None,
 ) -> AnycastRouter | None:
     """Set up anycast routing, reusing `existing_router` on a reload; return None without
     anycast.
     """
-    if not child.config.cluster.anycast:
+    if not process_context.config.cluster.anycast:
         return None
-    router = existing_router or AnycastRouter(child, worker)
+    router = existing_router or AnycastRouter(process_context, worker)
     router.update_via_prefixes()
     worker.send_to_anycast_peers = router.broadcast_message_to_peers
     worker.internal_message_handlers[ANYCAST_COPY_MESSAGE_TYPE] = (

@@ -114,9 +114,9 @@ class DatabaseTableCacheLoader:
         in shared memory.
         """
         self.is_worker_serving = True
-        for number in QUERY_KIND_BY_LIST_ID:
-            if self.worker.now >= self.next_query_at_by_table[number]:
-                self.query_table(number)
+        for list_id in QUERY_KIND_BY_LIST_ID:
+            if self.worker.now >= self.next_query_at_by_table[list_id]:
+                self.query_table(list_id)
         if self.worker.now >= self.next_digest_algorithm_query_at:
             self.query_digest_algorithms()
         self.apply_updates_from_shared_memory()
@@ -129,15 +129,15 @@ class DatabaseTableCacheLoader:
             return bool(status)
         # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
         # report hashes.
-        has_looked = self.has_digest_algorithms or "away" not in status
+        has_checked_hashes = self.has_digest_algorithms or "away" not in status
         # It does not support the dialplan query either.
-        known = {
+        supported_lists = {
             DOMAIN_TABLE_LIST_ID,
             ADDRESS_TABLE_LIST_ID,
             *(QUERY_KIND_BY_LIST_ID if "lists" in status else ()),
         }
-        seen = [self.applied_version_by_table[number] for number in known]
-        return has_looked and all(seen) and status["loaded"]
+        versions = [self.applied_version_by_table[list_id] for list_id in supported_lists]
+        return has_checked_hashes and all(versions) and status["loaded"]
 
     def query_digest_algorithms(self) -> None:
         """Query the database for the digest algorithms for which subscribers have stored password
@@ -178,11 +178,11 @@ class DatabaseTableCacheLoader:
 
     def apply_updates_from_shared_memory(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
-        for number in QUERY_KIND_BY_LIST_ID:
-            page, list_index = self.tables.locate_shared_table_copy(number)
-            is_new = page.generation(list_index) != self.applied_version_by_table[number]
-            if is_new and number not in self.tables_being_applied:
-                self._run_incrementally(self._apply_table_rows(number))
+        for list_id in QUERY_KIND_BY_LIST_ID:
+            shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
+            is_new = shared_lists.generation(list_index) != self.applied_version_by_table[list_id]
+            if is_new and list_id not in self.tables_being_applied:
+                self._run_incrementally(self._apply_table_rows(list_id))
 
     def on_sync_request(self, reply_address: bytes) -> None:
         """Handle a request to confirm that this worker uses the latest database contents.
@@ -251,9 +251,9 @@ class DatabaseTableCacheLoader:
             self.next_query_at_by_table[list_id] = self.worker.now + TIMED_OUT_QUERY_RETRY_DELAY_S
         if result and result.status == QueryStatus.FAILED:
             self.next_query_at_by_table[list_id] = self.worker.now + MISSING_TABLE_RETRY_S
-            page, list_index = self.tables.locate_shared_table_copy(list_id)
-            if not page.generation(list_index):
-                page.publish_rows(list_index, [])  # a missing table counts as an empty list
+            shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
+            if not shared_lists.generation(list_index):
+                shared_lists.publish_rows(list_index, [])  # a missing table counts as an empty list
         if result and result.status == QueryStatus.ANSWERED:
             self.next_query_at_by_table[list_id] = float("inf")
             self._run_incrementally(self.write_table_to_shared_memory(list_id, result.rows))
@@ -264,19 +264,19 @@ class DatabaseTableCacheLoader:
         This generator yields between chunks of rows, so that SIP messages can be handled. It writes
         nothing if a more recent query result has been written in the meantime.
         """
-        reading = self.table_load_count = self.table_load_count + 1
+        load_number = self.table_load_count = self.table_load_count + 1
         data = [len(rows).to_bytes(4, "little")]
         self.loads_not_yet_in_shared_memory += 1
         for start in range(0, len(rows), ROWS_PACKED_PER_TASK_STEP):
             data.append(pack_row_chunk(rows[start : start + ROWS_PACKED_PER_TASK_STEP]))
             yield
         self.loads_not_yet_in_shared_memory -= 1
-        if reading < self.last_shared_load_by_table.get(list_id, 0):
+        if load_number < self.last_shared_load_by_table.get(list_id, 0):
             return
-        self.last_shared_load_by_table[list_id] = reading
+        self.last_shared_load_by_table[list_id] = load_number
         try:
-            page, start = self.tables.locate_shared_table_copy(list_id)
-            page.publish_encoded_rows(start, b"".join(data))
+            shared_lists, start = self.tables.locate_shared_table_copy(list_id)
+            shared_lists.publish_encoded_rows(start, b"".join(data))
         except ShmError as error:
             self.process_context.log.error("list too long", reason=error)
 
@@ -285,11 +285,11 @@ class DatabaseTableCacheLoader:
 
         This is a generator, so that SIP messages can be handled while a long list is loaded.
         """
-        page, list_index = self.tables.locate_shared_table_copy(list_id)
-        found = page.read_encoded_rows(list_index)
-        if found is None:
+        shared_lists, list_index = self.tables.locate_shared_table_copy(list_id)
+        published = shared_lists.read_encoded_rows(list_index)
+        if published is None:
             return  # it is being published right now
-        generation, data = found
+        generation, data = published
         if list_id == DOMAIN_TABLE_LIST_ID:
             rows = list(unpack_rows(data))
             self.worker.identity.domains.load_rows(rows)
@@ -360,84 +360,91 @@ class QueryCallbackAdapter:
 
 
 def setup_database_access(
-    child: ChildProcessContext, worker: WorkerContext, send_query: StorageQueryFunction
+    process_context: ChildProcessContext, worker: WorkerContext, send_query: StorageQueryFunction
 ) -> DatabaseTableCacheLoader | None:
     """Set up a worker's user lookup, authentication and cached `domain`, `address` and `dialplan`
     tables. Return the loader of those tables, or None if no database is used.
     """
-    tables = child.tables.access_tables
+    tables = process_context.tables.access_tables
     if tables is None:
         return None
-    settings = child.config.auth
-    user_cache = build_query_cache(child.config.auth, tables)
+    settings = process_context.config.auth
+    user_cache = build_query_cache(process_context.config.auth, tables)
 
     def ask_kind(kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
         send_query(USER_QUERY_KINDS[kind], fields, pending)
 
     ask_policy = PolicyPasswords(worker, ask_kind).send_user_query
     worker.features[UserLookup] = UserLookup(
-        worker, user_cache, ask_policy, partial(broadcast_credentials_result, child)
+        worker, user_cache, ask_policy, partial(broadcast_credentials_result, process_context)
     )
     if tables.nonces is not None:
-        rules, nonces = auth_rules_for_child(child), create_nonces(child, settings)
+        rules, nonces = (
+            auth_rules_for_child(process_context),
+            create_nonces(process_context, settings),
+        )
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
-    lists = DatabaseTableCacheLoader(child, tables, worker, send_query)
+    loader = DatabaseTableCacheLoader(process_context, tables, worker, send_query)
     worker.internal_message_handlers[int(InternalMessage.CREDENTIALS_RESULT)] = worker.features[
         UserLookup
     ].on_worker_notification
     worker.internal_message_handlers[int(InternalMessage.RELOAD_CACHED_TABLE)] = lambda data: (
-        lists.query_table(data[0])
+        loader.query_table(data[0])
     )
     worker.internal_message_handlers[int(InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)] = (
-        lists.on_sync_request
+        loader.on_sync_request
     )
-    lists.apply_updates_from_shared_memory()
-    return lists
+    loader.apply_updates_from_shared_memory()
+    return loader
 
 
-def apply_auth_settings(child: ChildProcessContext, worker: WorkerContext) -> None:
+def apply_auth_settings(process_context: ChildProcessContext, worker: WorkerContext) -> None:
     """Apply a new configuration revision's `[auth]` settings to a worker."""
-    tables, settings = child.tables.access_tables, child.config.auth
+    tables, settings = process_context.tables.access_tables, process_context.config.auth
     if tables is None:
         return
-    users, known = worker.features.get(UserLookup), worker.features.get(Authentication)
+    users, authentication = worker.features.get(UserLookup), worker.features.get(Authentication)
     assert users is not None
     users.cache = build_query_cache(settings, tables)
-    if known is None:
+    if authentication is None:
         return
-    nonces = known.nonce_issuer
+    nonces = authentication.nonce_issuer
     nonces.lifetime_ms, nonces.binds_nonce_to_source = (
         settings.nonce_lifetime * 1_000,
         settings.bind_source,
     )
     worker.features[Authentication] = Authentication(
-        auth_rules_for_child(child), nonces, known.used_nonces, users
+        auth_rules_for_child(process_context), nonces, authentication.used_nonces, users
     )
 
 
-def create_nonces(child: ChildProcessContext, settings: AuthSettings) -> DigestNonceIssuer:
+def create_nonces(
+    process_context: ChildProcessContext, settings: AuthSettings
+) -> DigestNonceIssuer:
     """Create a worker's digest nonce generator. Its nonces never collide with those of another
     worker.
     """
     return DigestNonceIssuer(
-        child.secret,
-        child.config.node.id * WORKER_IDS_PER_NODE + child.index,
+        process_context.secret,
+        process_context.config.node.id * WORKER_IDS_PER_NODE + process_context.index,
         lifetime_ms=settings.nonce_lifetime * 1_000,
         binds_nonce_to_source=settings.bind_source,
-        node=child.config.node.id if child.config.cluster.anycast else 0,
+        node=process_context.config.node.id if process_context.config.cluster.anycast else 0,
     )
 
 
-def auth_rules_for_child(child: ChildProcessContext) -> AuthenticationRules:
+def auth_rules_for_child(process_context: ChildProcessContext) -> AuthenticationRules:
     """Build the digest authentication rules from the configuration."""
-    return build_auth_rules(child.config, child.listeners[0].host)
+    return build_auth_rules(process_context.config, process_context.listeners[0].host)
 
 
-def broadcast_credentials_result(child: ChildProcessContext, notification: bytes) -> None:
+def broadcast_credentials_result(process_context: ChildProcessContext, notification: bytes) -> None:
     """Broadcast the result of a credentials query to the other workers."""
-    tables = child.tables
+    tables = process_context.tables
     for worker in tables.worker_table.active_slots():
-        if worker != child.index and tables.inboxes[worker] is not None:
-            send_internal_message(child, worker, InternalMessage.CREDENTIALS_RESULT, notification)
+        if worker != process_context.index and tables.inboxes[worker] is not None:
+            send_internal_message(
+                process_context, worker, InternalMessage.CREDENTIALS_RESULT, notification
+            )

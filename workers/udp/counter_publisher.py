@@ -76,23 +76,23 @@ class WorkerCounterPublisher:
         are set to their current values.
         """
         counters, transactions = self._counters, self._transaction_layer
-        counted = self._current_counts()
-        for counter, now, before in zip(
-            PUBLISHED_COUNTERS, counted, self._published_counts, strict=True
+        counts = self._current_counts()
+        for counter, count, published in zip(
+            PUBLISHED_COUNTERS, counts, self._published_counts, strict=True
         ):
-            if now != before:
-                counters.add(counter, now - before)
-        self._published_counts = counted
+            if count != published:
+                counters.add(counter, count - published)
+        self._published_counts = counts
         counters.set(
             ids.TM_INUSE_TRANSACTIONS,
             len(transactions.server_transactions) + len(transactions.client_transactions),
         )
         if self._kernel_drop_count_baseline is not None:
-            unread = counters.get(ids.SHED_UNREAD)  # dropped on purpose by the overload filter
+            shed_unread = counters.get(ids.SHED_UNREAD)  # dropped on purpose by the overload filter
             columns = (
                 self._kernel_drop_total()
                 - self._kernel_drop_count_baseline
-                - unread
+                - shed_unread
                 - counters.get(ids.RECEIVE_DROPS)
             )
             counters.add(
@@ -111,8 +111,10 @@ class WorkerCounterPublisher:
         new baseline is computed. Return the baseline that is used.
         """
         if drop_baseline is None:
-            counted = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(ids.SHED_UNREAD)
-            drop_baseline = self._kernel_drop_total() - counted
+            counted_drops = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(
+                ids.SHED_UNREAD
+            )
+            drop_baseline = self._kernel_drop_total() - counted_drops
         self._kernel_drop_count_baseline = drop_baseline
         return drop_baseline
 
@@ -127,12 +129,12 @@ class WorkerCounterPublisher:
         return sum(socket.kernel_drop_count() for socket in self._sockets)
 
     def _current_counts(self) -> list[int]:
-        tallies, location_errors = (
+        stats, location_errors = (
             self._transaction_layer.get_stats(),
             self._location_table_error_counts,
         )
         return [
-            *(tallies[column] for column, _ in TRANSACTION_COUNTERS),
+            *(stats[column] for column, _ in TRANSACTION_COUNTERS),
             self._resolver.query_count,
             self._resolver.slow_query_count,
             self._resolver.failure_count,

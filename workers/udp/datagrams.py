@@ -99,12 +99,12 @@ class DatagramSocket(BatchSocket):
         Datagrams that this worker handles are appended to `batch`. The others are passed to the
         worker that owns their call.
         """
-        found = self._read_datagrams(min(limit, MAX_DATAGRAMS_PER_READ), now_ns)
-        self.waited_ns = min(max(now_ns - found[0][0], 0), max_wait_ns) if found else 0
+        datagrams = self._read_datagrams(min(limit, MAX_DATAGRAMS_PER_READ), now_ns)
+        self.waited_ns = min(max(now_ns - datagrams[0][0], 0), max_wait_ns) if datagrams else 0
         received_ns = now_ns - self.waited_ns
-        self._full_batches = self._full_batches + 1 if len(found) == limit else 0
-        spread = self._full_batches >= FULL_BATCHES_MEANING_OVERLOAD
-        for _, source, data in found:
+        self._full_batches = self._full_batches + 1 if len(datagrams) == limit else 0
+        should_spread = self._full_batches >= FULL_BATCHES_MEANING_OVERLOAD
+        for _, source, data in datagrams:
             if self.guard is not None and is_dropped_by_flood_guard(self.guard, source, data):
                 continue
             if (
@@ -119,38 +119,40 @@ class DatagramSocket(BatchSocket):
                 dispatch.keepalive_responses.append(pong)
                 continue
             datagram = (self.listener, source, received_ns, data)
-            if spread or not is_stateless_request(data):
+            if should_spread or not is_stateless_request(data):
                 if dispatch.pass_to_owner_worker(*datagram):
                     continue
             elif dispatch.pass_to_draining_worker(datagram_call_id_hash(data), *datagram):
                 continue
             batch.append(datagram)
-        return len(found)
+        return len(datagrams)
 
     def _read_datagrams(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
         """Read up to `limit` datagrams as (kernel timestamp, source sockaddr, data)."""
-        found: list[tuple[int, bytes, bytes]] = []
-        while len(found) < limit:
+        datagrams: list[tuple[int, bytes, bytes]] = []
+        while len(datagrams) < limit:
             try:
-                data, notes, _, name = self._socket.recvmsg(
+                data, ancillary, _, name = self._socket.recvmsg(
                     MAX_DATAGRAM_BYTES, 64, socket.MSG_DONTWAIT
                 )
             except HARMLESS_RECEIVE_ERRORS:
                 break
-            stamp = notes[0][2] if notes else b""
+            timespec = ancillary[0][2] if ancillary else b""
             seconds, ns = (
-                TIMESPEC_STRUCT.unpack(stamp) if len(stamp) == TIMESPEC_STRUCT.size else (0, now_ns)
+                TIMESPEC_STRUCT.unpack(timespec)
+                if len(timespec) == TIMESPEC_STRUCT.size
+                else (0, now_ns)
             )
-            found.append((seconds * 1_000_000_000 + ns, _to_raw_sockaddr(name), data))
-        return found
+            datagrams.append((seconds * 1_000_000_000 + ns, _to_raw_sockaddr(name), data))
+        return datagrams
 
     def discard_queued(self) -> int:
         """Discard up to `MAX_DISCARDED_DATAGRAMS` queued datagrams and return their number."""
         discarded = 0
         while discarded < MAX_DISCARDED_DATAGRAMS and (
-            found := self._read_datagrams(MAX_DATAGRAMS_PER_READ, 0)
+            datagrams := self._read_datagrams(MAX_DATAGRAMS_PER_READ, 0)
         ):
-            discarded += len(found)
+            discarded += len(datagrams)
         return discarded
 
     def kernel_drop_count(self) -> int:

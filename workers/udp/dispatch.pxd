@@ -36,7 +36,7 @@ cdef class CallDispatcher:
     cpdef bint pass_to_owner_worker(
         self, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
-    @cython.locals(item=DrainingWorker, number=int)
+    @cython.locals(draining=DrainingWorker, old_listener=int)
     cpdef bint pass_to_draining_worker(
         self, uint32_t call_id_hash, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *

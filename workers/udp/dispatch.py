@@ -114,16 +114,21 @@ class CallDispatcher:
         self, call_id_hash: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> bool:
         """Pass a datagram to the draining worker that has its call; return False if none has."""
-        for item in self.draining_workers or ():
-            if item.calls.contains_call(call_id_hash):
-                number = (
+        for draining in self.draining_workers or ():
+            if draining.calls.contains_call(call_id_hash):
+                old_listener = (
                     listener
                     if listener >= FIRST_STREAM_LISTENER_ID
-                    else item.old_listener_id_by_current_id[listener]
+                    else draining.old_listener_id_by_current_id[listener]
                 )
-                if number >= 0:
+                if old_listener >= 0:
                     self.push_to_inbox(
-                        item.worker_index, item.inbox, number, sockaddr, received_ns, data
+                        draining.worker_index,
+                        draining.inbox,
+                        old_listener,
+                        sockaddr,
+                        received_ns,
+                        data,
                     )
                     return True
         return False

@@ -62,13 +62,13 @@ cdef class WorkerEventLoop:
     cdef public list readable_next_worker_sockets
     cdef readonly dict read_handler_by_fd
     cdef list ready_read_handlers
-    @cython.locals(others=list, now=double)
+    @cython.locals(other_events=list, now=double)
     cpdef list run_until_event(self, double last_heartbeat_at)
-    @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, handed_in=list, stalled_s=double,
-                   received_ns="long long", handed_ns="long long", took_s=double)
+    @cython.locals(batch=list, count=Py_ssize_t, is_full=bint, inbox_batch=list, stalled_s=double,
+                   received_ns="long long", inbox_received_ns="long long", elapsed_s=double)
     cpdef bint run_iteration(self) except *
     cdef _run_ready_handlers(self)
-    @cython.locals(pongs=Py_ssize_t)
+    @cython.locals(response_count=Py_ssize_t)
     cdef _decide_sleep_to_batch_keepalives(self, Py_ssize_t count, bint has_backlog)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, max_wait_ns="long long",
                    sock=BatchSocket)
@@ -76,9 +76,9 @@ cdef class WorkerEventLoop:
     @cython.locals(index=int)
     cdef bint _may_be_readable(self, BatchSocket sock) except -1
     cdef _record_queue_delay(self, long long waited_ns, bint is_full)
-    @cython.locals(before=double, took=double)
+    @cython.locals(previous=double, cpu_s=double)
     cdef _adapt_batch_size(self, bint is_full)
-    @cython.locals(shedder=LoadShedder, waited=double, standing=double)
+    @cython.locals(shedder=LoadShedder, delay_s=double, backlog_delay_s=double)
     cdef _report_queue_delay(self, long long now_ns)
     @cython.locals(wall_ns="long long")
     cdef long long _update_clocks(self) except? 0
@@ -93,12 +93,12 @@ cdef class WorkerEventLoop:
     cpdef send_outbox(self)
     @cython.locals(transaction=Transaction)
     cpdef on_send_failures(self, list failed)
-    @cython.locals(others=list)
+    @cython.locals(other_events=list)
     cpdef list wait_for_events(self)
-    @cython.locals(others=list, index=int, fd=int)
+    @cython.locals(other_events=list, index=int, fd=int)
     cdef list _poll(self, double timeout_s)
     @cython.locals(sock=BatchSocket)
     cdef bint _is_socket_being_read(self, int fd) except -1
-    @cython.locals(wait=double, now=double)
+    @cython.locals(wait_s=double, now=double)
     cpdef double poll_timeout_s(self) except *
 

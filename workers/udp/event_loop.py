@@ -137,7 +137,7 @@ class WorkerEventLoop:
         Return [] once a heartbeat interval has passed since `last_heartbeat_at`.
         """
         while True:
-            others = None if self.has_backlog else self.wait_for_events()
+            other_events = None if self.has_backlog else self.wait_for_events()
             now = self.worker.now
             if (
                 self.ready_epoll_event_count == EPOLL_NOT_CALLED
@@ -145,9 +145,9 @@ class WorkerEventLoop:
             ):
                 # Under overload the queues never empty, so epoll would never be polled.
                 self.next_epoll_under_load_at = now + EPOLL_INTERVAL_UNDER_LOAD_S
-                others = self._poll(0.0)
-            if others is not None:
-                return others
+                other_events = self._poll(0.0)
+            if other_events is not None:
+                return other_events
             self.run_iteration()
             if self.worker.now - last_heartbeat_at >= _HEARTBEAT_INTERVAL_S:
                 return []
@@ -168,16 +168,18 @@ class WorkerEventLoop:
         batch: list[IncomingDatagram] = []
         count = self.receive_batch(received_ns, batch)
         is_full = self.has_backlog = self.backlogged_queue_delay_ns > 0
-        handed_in = self.inbox.pop_batch(self.batch_size)
-        if handed_in:
-            self.counters.add(HANDED_IN, len(handed_in))
-            handed_ns = handed_in[0][2]
-            if handed_ns:  # otherwise it is not a datagram or has no timestamp
-                self._record_queue_delay(received_ns - handed_ns, len(handed_in) == self.batch_size)
+        inbox_batch = self.inbox.pop_batch(self.batch_size)
+        if inbox_batch:
+            self.counters.add(HANDED_IN, len(inbox_batch))
+            inbox_received_ns = inbox_batch[0][2]
+            if inbox_received_ns:  # otherwise it is not a datagram or has no timestamp
+                self._record_queue_delay(
+                    received_ns - inbox_received_ns, len(inbox_batch) == self.batch_size
+                )
         self._report_queue_delay(received_ns)
         if (
             count
-            and not (batch or handed_in or self.ready_read_handlers)
+            and not (batch or inbox_batch or self.ready_read_handlers)
             and self.worker.now < self.last_timers_run_at + TIMER_SLACK_S
         ):
             self.last_received_at = self.last_iteration_at
@@ -188,9 +190,9 @@ class WorkerEventLoop:
         self.last_timers_run_at = self.worker.now
         if self.ready_read_handlers:
             self._run_ready_handlers()
-        if handed_in:
-            self.traffic_stats.count_received(handed_in)
-            self.core.receive_batch(handed_in)
+        if inbox_batch:
+            self.traffic_stats.count_received(inbox_batch)
+            self.core.receive_batch(inbox_batch)
         if batch:
             self.traffic_stats.count_received(batch)
             self.core.receive_batch(batch)
@@ -198,12 +200,12 @@ class WorkerEventLoop:
         self.change_ring_reader_waker.wake()
         if self.transaction_layer.outbox:
             self.send_outbox()
-        if count or handed_in:
+        if count or inbox_batch:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            took_s = self.poller.monotonic() - self.worker.now
-            self.traffic_stats.record_latency(self.queue_delay_ns, int(took_s * 1e9))
+            elapsed_s = self.poller.monotonic() - self.worker.now
+            self.traffic_stats.record_latency(self.queue_delay_ns, int(elapsed_s * 1e9))
         self._adapt_batch_size(self.backlogged_queue_delay_ns > 0)
         return is_full
 
@@ -222,11 +224,11 @@ class WorkerEventLoop:
         backlog and all `count` datagrams received in this iteration were keepalive responses. The
         decision is stored in `may_sleep_to_batch_keepalives`.
         """
-        pongs = len(self.dispatcher.keepalive_responses or ())
+        response_count = len(self.dispatcher.keepalive_responses or ())
         self.may_sleep_to_batch_keepalives = (
-            not has_backlog and pongs == self.pending_keepalive_response_count + count
+            not has_backlog and response_count == self.pending_keepalive_response_count + count
         )
-        self.pending_keepalive_response_count = pongs
+        self.pending_keepalive_response_count = response_count
 
     def process_internal_messages(self) -> list[IncomingDatagram]:
         """Process the inter-process messages in this worker's inbox during start-up. Return the SIP
@@ -245,12 +247,12 @@ class WorkerEventLoop:
 
         No output is sent until the whole batch is processed, so long batches add latency.
         """
-        before = self.cpu_time_after_last_full_batch
+        previous = self.cpu_time_after_last_full_batch
         self.cpu_time_after_last_full_batch = time.thread_time() if is_full else 0.0
-        took = self.cpu_time_after_last_full_batch - before if before > 0 else 0.0
-        if took > MAX_WORK_BEFORE_SENDING_S:
+        cpu_s = self.cpu_time_after_last_full_batch - previous if previous > 0 else 0.0
+        if cpu_s > MAX_WORK_BEFORE_SENDING_S:
             self.batch_size = max(self.batch_size // 2, MIN_BATCH_DATAGRAMS)
-        elif took < MAX_WORK_BEFORE_SENDING_S / 4:
+        elif cpu_s < MAX_WORK_BEFORE_SENDING_S / 4:
             self.batch_size = min(self.batch_size * 2, MAX_BATCH_DATAGRAMS)
 
     def receive_batch(self, now_ns: int, batch: list[IncomingDatagram]) -> int:
@@ -300,9 +302,9 @@ class WorkerEventLoop:
     def _report_queue_delay(self, now_ns: int) -> None:
         """Tell overload control how long messages are currently waiting in this worker's queues."""
         shedder = self.worker.load_shedder
-        waited, standing = self.queue_delay_ns / 1e9, self.backlogged_queue_delay_ns / 1e9
-        shedder.observe_queue_delay(waited, standing, self.worker.now)
-        shedder.set_age_cutoffs(waited, standing, now_ns)
+        delay_s, backlog_delay_s = self.queue_delay_ns / 1e9, self.backlogged_queue_delay_ns / 1e9
+        shedder.observe_queue_delay(delay_s, backlog_delay_s, self.worker.now)
+        shedder.set_age_cutoffs(delay_s, backlog_delay_s, now_ns)
 
     def _read_next_worker_sockets(
         self, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram]
@@ -358,14 +360,14 @@ class WorkerEventLoop:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
                 self.next_timeout_check_at = now + TIMEOUT_CHECK_INTERVAL_S
-                for expire in self.timeout_check_callbacks:
-                    expire(now)
+                for check_timeouts in self.timeout_check_callbacks:
+                    check_timeouts(now)
         except Exception as error:  # noqa: BLE001 - one transaction must not end a worker
             self.core.log_internal_error(error)
         if now >= self.next_once_per_second_run_at:
             self.next_once_per_second_run_at = now + ONE_SECOND_S
-            for act in self.once_per_second_tasks:
-                act()
+            for task in self.once_per_second_tasks:
+                task()
 
     def send_outbox(self) -> None:
         """Send all queued outgoing messages, each through the socket of its listener."""
@@ -427,17 +429,17 @@ class WorkerEventLoop:
             time.sleep(KEEPALIVE_RESPONSE_BATCHING_SLEEP_S)
         if not self.inbox.request_wakeup():
             return None
-        others = self._poll(self.poll_timeout_s())
+        other_events = self._poll(self.poll_timeout_s())
         self.max_sleep_s = _HEARTBEAT_INTERVAL_S
         self.inbox.cancel_wakeup_request()
-        return others
+        return other_events
 
     def _poll(self, timeout_s: float) -> list[EpollEvent] | None:
         """Call epoll and record which of this loop's descriptors are readable. Return the events of
         all other descriptors, or None if there are none.
         """
         self.ready_epoll_event_count = self.poller.wait(timeout_s)
-        others: list[EpollEvent] | None = None
+        other_events: list[EpollEvent] | None = None
         for index in range(self.ready_epoll_event_count):
             fd = self.poller.ready_fds[index]
             if self._is_socket_being_read(fd):
@@ -449,9 +451,9 @@ class WorkerEventLoop:
             elif fd in self.next_worker_sockets:
                 self.readable_next_worker_sockets.append(self.next_worker_sockets[fd])
             else:
-                others = others or []
-                others.append((fd, self.poller.ready_masks[index]))
-        return others
+                other_events = other_events or []
+                other_events.append((fd, self.poller.ready_masks[index]))
+        return other_events
 
     def _is_socket_being_read(self, fd: int) -> bool:
         for sock in self.sockets_being_read:  # noqa: SIM110 - Cython cannot type a generator
@@ -463,10 +465,12 @@ class WorkerEventLoop:
         """Return how long the worker may sleep, in seconds."""
         if self.transaction_layer.outbox:  # messages caused by a failed send
             return 0.0
-        wait = self.max_sleep_s
+        wait_s = self.max_sleep_s
         now = self.poller.monotonic()
-        if wait > _HEARTBEAT_INTERVAL_S:
-            wait = min(wait, self.next_once_per_second_run_at - now)
+        if wait_s > _HEARTBEAT_INTERVAL_S:
+            wait_s = min(wait_s, self.next_once_per_second_run_at - now)
         # delay timers slightly: a message will probably wake the worker anyway
-        wait = min(wait, max(self.transaction_layer.timers.next_wakeup_time() - now, TIMER_SLACK_S))
-        return max(wait, 0.0)
+        wait_s = min(
+            wait_s, max(self.transaction_layer.timers.next_wakeup_time() - now, TIMER_SLACK_S)
+        )
+        return max(wait_s, 0.0)

@@ -28,20 +28,20 @@ class GatewayUpdater:
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         worker: WorkerContext,
         media_relay_updater: MediaRelayUpdater | None,
     ) -> None:
-        tables = child.tables
-        self._process_context = child
+        tables = process_context.tables
+        self._process_context = process_context
         self._worker = worker
         self._media_relay_updater = media_relay_updater
         self._config: Config | None = None  # configuration at the last refresh
         self._gateway_definitions = GatewayDefinitionSource(
-            child.config.node.runtime_dir, tables.gateways
+            process_context.config.node.runtime_dir, tables.gateways
         )
         self._gateway_state_store = GatewayStateStore(
-            tables.destinations, child.config.node.id, worker.version_clock
+            tables.destinations, process_context.config.node.id, worker.version_clock
         )
         self._addresses = GatewayAddresses(worker)
         worker.internal_message_handlers[int(InternalMessage.PROBE_GATEWAY)] = GatewayProber(
@@ -65,12 +65,15 @@ class GatewayUpdater:
         table_sets = {
             name for name, item in self._process_context.config.gateways.items() if item.table
         }
-        read = self._gateway_definitions.table_data  # an old snapshot lacks newly configured sets
-        has_engines = (
-            RTPENGINE_ROWS_SNAPSHOT_KEY in read or not self._process_context.config.media.table
+        table_data = (
+            self._gateway_definitions.table_data
+        )  # an old snapshot lacks newly configured sets
+        has_relays = (
+            RTPENGINE_ROWS_SNAPSHOT_KEY in table_data
+            or not self._process_context.config.media.table
         )
-        is_there = has_engines and table_sets <= read.get("groups", {}).keys()
-        return is_there or self._process_context.tables.gateways.db_load_attempts > 0
+        is_loaded = has_relays and table_sets <= table_data.get("groups", {}).keys()
+        return is_loaded or self._process_context.tables.gateways.db_load_attempts > 0
 
     def tick(self) -> None:
         """Refresh the gateways and their addresses; called once a second and after a reload."""

@@ -85,11 +85,11 @@ class WorkerLifecycle:
         """
         self.worker_table.report_phase(self.worker_index, WorkerPhase.READY)
         while True:
-            order = self.worker_table.get_command(self.worker_index)
+            command = self.worker_table.get_command(self.worker_index)
             # after reading the command, so a committed revision is applied before serving
             self.process_context.heartbeat()
-            if order is not WorkerCommand.INITIALIZE:
-                return order is not WorkerCommand.EXIT
+            if command is not WorkerCommand.INITIALIZE:
+                return command is not WorkerCommand.EXIT
             if not self.wait_for_supervisor(HEARTBEAT_INTERVAL_MS):
                 return False
 
@@ -112,19 +112,22 @@ class WorkerLifecycle:
         """Execute and acknowledge the supervisor's current command. Return False if the worker must
         exit.
         """
-        version, order = self.worker_table.version, self.worker_table.get_command(self.worker_index)
-        if order is not self.current_command:
-            before, self.current_command = self.current_command, order
-            if before is WorkerCommand.INITIALIZE and order is not WorkerCommand.EXIT:
+        version, command = (
+            self.worker_table.version,
+            self.worker_table.get_command(self.worker_index),
+        )
+        if command is not self.current_command:
+            previous, self.current_command = self.current_command, command
+            if previous is WorkerCommand.INITIALIZE and command is not WorkerCommand.EXIT:
                 self._start_serving()
-            if order in DRAINING_COMMANDS and before not in DRAINING_COMMANDS:
+            if command in DRAINING_COMMANDS and previous not in DRAINING_COMMANDS:
                 self._drain()
-            elif order is WorkerCommand.REJECT_NEW_REQUESTS:
+            elif command is WorkerCommand.REJECT_NEW_REQUESTS:
                 self.rejecting_requests_since = self.worker.now
                 self.reinstall_policy_callback()
         if version != self.seen_worker_table_version:
             self.on_worker_table_change()
-        if order is WorkerCommand.EXIT:
+        if command is WorkerCommand.EXIT:
             return False
         if self.current_command is not WorkerCommand.SERVE:
             self._report_drain_progress()
@@ -145,19 +148,19 @@ class WorkerLifecycle:
             self.event_loop.last_iteration_at = max(
                 self.process_context.predecessor_last_heartbeat_at, time.monotonic() - waited_s
             )
-        before = self.counter_publisher.start_counting_kernel_drops(
+        drop_baseline = self.counter_publisher.start_counting_kernel_drops(
             self.worker_table.socket_drop_baseline(self.worker_index)
         )
-        self.worker_table.set_socket_drop_baseline(self.worker_index, before)
+        self.worker_table.set_socket_drop_baseline(self.worker_index, drop_baseline)
         self.worker_table.report_phase(self.worker_index, WorkerPhase.SERVING)
 
     def _set_sockets_to_read(self, sockets: list[Any]) -> None:
         """Make the worker read from these sockets and no others, by updating the epoll set."""
         wanted_fds = {socket.fd for socket in sockets}
-        before = {socket.fd for socket in self.event_loop.sockets_being_read}
-        for fd in before - wanted_fds:
+        current_fds = {socket.fd for socket in self.event_loop.sockets_being_read}
+        for fd in current_fds - wanted_fds:
             self.poller.unregister(fd)
-        for fd in wanted_fds - before:
+        for fd in wanted_fds - current_fds:
             # the kernel wakes only one of the sleeping readers (neighbours.py)
             self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
         self.event_loop.sockets_being_read = sockets
@@ -188,19 +191,23 @@ class WorkerLifecycle:
         """
         worker_table = self.worker_table
         # a worker index may have been reused by a newer generation
-        own = worker_table.generation(self.worker_index)
+        generation = worker_table.generation(self.worker_index)
         self.event_loop.dispatcher.set_draining_workers(
             [
                 item
                 for item in self.draining_workers
                 if worker_table.get_command(item.worker_index) is WorkerCommand.DRAIN
-                and worker_table.generation(item.worker_index) < own
+                and worker_table.generation(item.worker_index) < generation
             ]
         )
         if self.current_command in DRAINING_COMMANDS:
-            ours = worker_table.retained_listeners(self.worker_index)
+            retained_listeners = worker_table.retained_listeners(self.worker_index)
             self._set_sockets_to_read(
-                [item for item in self.event_loop.sockets if ours >> item.listener & 1]
+                [
+                    item
+                    for item in self.event_loop.sockets
+                    if retained_listeners >> item.listener & 1
+                ]
             )
             self.reinstall_policy_callback()
 
@@ -222,15 +229,15 @@ class WorkerLifecycle:
         """
         worker = self.worker
         delayed = worker.features.get(DelayedRegisterResponses)
-        parked = 0 if delayed is None else len(delayed.queue)
-        waits = (
+        delayed_count = 0 if delayed is None else len(delayed.queue)
+        counts_transactions = (
             not self.worker_table.is_stopping
             or worker.now - self.rejecting_requests_since < SHUTDOWN_RESPONSE_WAIT_S
         )
         return (
             worker.pending_operations.count
-            + parked
-            + (worker.transaction_layer.count_pending_transactions() if waits else 0)
+            + delayed_count
+            + (worker.transaction_layer.count_pending_transactions() if counts_transactions else 0)
         )
 
     def expects_more_messages(self) -> bool:
@@ -245,8 +252,8 @@ class WorkerLifecycle:
             for transaction in layer.server_transactions.list_by_method("INVITE")
             if transaction.state < TransactionState.COMPLETED
         ]
-        before, self.pending_invite_count = self.pending_invite_count, len(open_invites)
-        if self.pending_invite_count < before:
+        previous_count, self.pending_invite_count = self.pending_invite_count, len(open_invites)
+        if self.pending_invite_count < previous_count:
             self.last_final_invite_response_at = worker.now
         return (
             self.last_final_invite_response_at > 0
@@ -267,10 +274,10 @@ def _oldest_datagram_age_s(fd: int) -> float:
     """Return how many seconds the oldest datagram has been queued in a socket, or 0."""
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
         ancillary_bytes = socket.CMSG_SPACE(TIMESPEC_STRUCT.size)
-        for *_, commit_stamp in sock.recvmsg(
-            0, ancillary_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT
-        )[1]:
-            seconds, nanoseconds = TIMESPEC_STRUCT.unpack(commit_stamp)
+        for *_, timespec in sock.recvmsg(0, ancillary_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)[
+            1
+        ]:
+            seconds, nanoseconds = TIMESPEC_STRUCT.unpack(timespec)
             return max(time.time() - float(seconds + nanoseconds / 1e9), 0.0)
     return 0.0
 

@@ -50,17 +50,17 @@ class MediaRelaySockets:
         send_datagram(fd, datagram)
 
     def _open_socket(self, relay_address: str) -> int:
-        where = parse_endpoint(relay_address, DEFAULT_RTPENGINE_NG_PORT)
-        family = socket.AF_INET6 if ":" in where.host else socket.AF_INET
-        opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        endpoint = parse_endpoint(relay_address, DEFAULT_RTPENGINE_NG_PORT)
+        family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
+        sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
-            opened.connect((where.host, where.port))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
+            sock.connect((endpoint.host, endpoint.port))
         except OSError:
-            opened.close()
+            sock.close()
             raise
-        fd = self._fd_by_relay_address[relay_address] = opened.fileno()
-        self.socket_by_fd[fd] = opened
+        fd = self._fd_by_relay_address[relay_address] = sock.fileno()
+        self.socket_by_fd[fd] = sock
         self._watch_socket(fd)
         return fd
 
@@ -82,16 +82,21 @@ class MediaRelayUpdater:
     """Keeps a worker's media relay sets and their enabled state up to date."""
 
     def __init__(
-        self, child: ChildProcessContext, worker: WorkerContext, sockets: MediaRelaySockets
+        self,
+        process_context: ChildProcessContext,
+        worker: WorkerContext,
+        sockets: MediaRelaySockets,
     ) -> None:
-        self._gateway_table = child.tables.gateways
+        self._gateway_table = process_context.tables.gateways
         self._relay_sets: MediaRelaySets = {}
         # (set, relay) pairs disabled in that set but enabled in another
         self._relays_disabled_in_some_sets: set[tuple[int, str]] | None = None
         self._state_store = GatewayStateStore(
-            child.tables.destinations, child.config.node.id, worker.version_clock
+            process_context.tables.destinations,
+            process_context.config.node.id,
+            worker.version_clock,
         )
-        name = f"{child.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
+        name = f"{process_context.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
         self._relay_client = MediaRelayClient(worker, self._gateway_table, sockets.send, name)
         self._media_anchor = MediaAnchor(worker, self._relay_client)
         install_media(worker, self._media_anchor)
@@ -109,21 +114,23 @@ class MediaRelayUpdater:
 
         This is called once a second and whenever the list of relays changes.
         """
-        sets, known = self._relay_sets, self._state_store
-        unused = {
-            (number, entry.uri)
-            for number, entries in sets.items()
+        sets, state_store = self._relay_sets, self._state_store
+        disabled = {
+            (set_id, entry.uri)
+            for set_id, entries in sets.items()
             for entry in entries
-            if not is_relay_enabled(number, entry, known)
-            and is_relay_enabled_in_any_set(sets, entry, known)
+            if not is_relay_enabled(set_id, entry, state_store)
+            and is_relay_enabled_in_any_set(sets, entry, state_store)
         }
-        if unused != self._relays_disabled_in_some_sets:
-            self._relays_disabled_in_some_sets = unused
-            self._relay_client.set_relays(build_relay_gateways(sets, self._gateway_table), unused)
+        if disabled != self._relays_disabled_in_some_sets:
+            self._relays_disabled_in_some_sets = disabled
+            self._relay_client.set_relays(build_relay_gateways(sets, self._gateway_table), disabled)
         for entry in iter_media_relays(sets):
             row = self._gateway_table.find_row(entry.name.encode())
             if row >= 0:
                 self._gateway_table.write_u32(
-                    row, IS_DISABLED_FIELD, not is_relay_enabled_in_any_set(sets, entry, known)
+                    row,
+                    IS_DISABLED_FIELD,
+                    not is_relay_enabled_in_any_set(sets, entry, state_store),
                 )
         self._relay_client.tick()

@@ -70,11 +70,11 @@ class NatPinger:
         if self.process_context.index not in workers:
             return  # this worker is draining
         self._apply_config()
-        share, call_id = workers.index(self.process_context.index), self._generate_ping_call_id()
+        position, call_id = workers.index(self.process_context.index), self._generate_ping_call_id()
         if not call_id:
             return  # other workers already own its calls
         due = self.ping_scheduler.due_pings(
-            self.worker.wall_ms, interval, share, len(workers), call_id
+            self.worker.wall_ms, interval, position, len(workers), call_id
         )
         for datagram, address, listener in due:
             self.worker.transaction_layer.send_stateless(datagram, address, listener)
@@ -86,9 +86,11 @@ class NatPinger:
         """
         self.traffic_stats.count_keepalive_responses(responses)
         self.worker.counters.add(RCV_REPLIES, len(responses))
-        others = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)
-        for at in range(0, len(others), PING_RESPONSES_PER_IPC_MESSAGE):
-            payload = array("I", others[at : at + PING_RESPONSES_PER_IPC_MESSAGE]).tobytes()
+        remaining = self.ping_scheduler.record_ping_responses(responses, self.worker.wall_ms)
+        for start in range(0, len(remaining), PING_RESPONSES_PER_IPC_MESSAGE):
+            payload = array(
+                "I", remaining[start : start + PING_RESPONSES_PER_IPC_MESSAGE]
+            ).tobytes()
             for worker in workers:
                 if worker != self.process_context.index:
                     send_internal_message(

@@ -43,19 +43,21 @@ class OverloadLogger:
 
     def tick(self) -> None:
         """Check the shedding rate and log the start or end of an overload; call once a second."""
-        pressure = self._load_shedder.shed_fraction
+        shed_fraction = self._load_shedder.shed_fraction
         if not self._overload_duration_s:
-            if pressure > 0:
+            if shed_fraction > 0:
                 self._overload_duration_s = 1
                 self._counters.add(OVERLOADS, 1)
                 self._log.warning(
                     "overloaded",
                     delay_ms=round(self._load_shedder.standing_queue_delay_s * 1_000),
-                    turned_away=f"{pressure:.0%}",
+                    turned_away=f"{shed_fraction:.0%}",
                 )
             return
         self._overload_duration_s += 1
-        self._seconds_without_shedding = 0 if pressure > 0 else self._seconds_without_shedding + 1
+        self._seconds_without_shedding = (
+            0 if shed_fraction > 0 else self._seconds_without_shedding + 1
+        )
         if self._seconds_without_shedding >= OVERLOAD_ENDS_AFTER_NO_SHEDDING_S:
             self._log.notice(
                 "overload ended", seconds=self._overload_duration_s - self._seconds_without_shedding

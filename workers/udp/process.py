@@ -145,8 +145,10 @@ class UdpWorker:
             _find_draining_workers(process_context),
             self._install_policy,
         )
-        others = wrap_datagram_sockets(process_context.next_worker_sockets)
-        self.next_worker_socket_watcher = NextWorkerSocketWatcher(others, self.loop, self.poller)
+        next_sockets = wrap_datagram_sockets(process_context.next_worker_sockets)
+        self.next_worker_socket_watcher = NextWorkerSocketWatcher(
+            next_sockets, self.loop, self.poller
+        )
         self._setup_features(revision)
         process_context.prepare_reload = self.prepare_reload
 
@@ -166,10 +168,10 @@ class UdpWorker:
 
     def _setup_http_lookups(self) -> None:
         """Connect the worker to the lookups process, if the node has one."""
-        child = self.process_context
-        if child.lookups_mailbox is not None:
+        process_context = self.process_context
+        if process_context.lookups_mailbox is not None:
             self.worker.features[HttpLookupClient] = create_http_lookups(
-                child, child.lookups_mailbox, self.worker
+                process_context, process_context.lookups_mailbox, self.worker
             )
 
     def _schedule_once_per_second_tasks(self) -> None:
@@ -191,13 +193,15 @@ class UdpWorker:
 
     def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
-        child, loop, shedder = self.process_context, self.loop, self.worker.load_shedder
+        process_context, loop, shedder = self.process_context, self.loop, self.worker.load_shedder
         shedder.hash_salt = random_shedding_salt()
-        loop.once_per_second_tasks.append(OverloadLogger(shedder, loop.counters, child.log).tick)
-        early = LoadSheddingSocketFilter(
-            shedder, lambda: loop.sockets_being_read, loop.counters, child.log
+        loop.once_per_second_tasks.append(
+            OverloadLogger(shedder, loop.counters, process_context.log).tick
         )
-        loop.timeout_check_callbacks.append(early.update_filters)
+        socket_filter = LoadSheddingSocketFilter(
+            shedder, lambda: loop.sockets_being_read, loop.counters, process_context.log
+        )
+        loop.timeout_check_callbacks.append(socket_filter.update_filters)
 
     def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""
@@ -241,33 +245,36 @@ class UdpWorker:
             if limit and TRANSPORT_NAMES[TCP] in self.worker.identity.transports:
                 self.worker.large_request_tcp_selector = LargeRequestTcpSelector(limit)
             self.loop.stream_sender = StreamSender(streams)
-            unsent = partial(on_request_unsent, self.worker)
-            self.worker.internal_message_handlers[int(InternalMessage.REQUEST_UNSENT)] = unsent
+            on_unsent = partial(on_request_unsent, self.worker)
+            self.worker.internal_message_handlers[int(InternalMessage.REQUEST_UNSENT)] = on_unsent
 
     def _setup_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
-        child, worker, loop = self.process_context, self.worker, self.loop
-        self.storage_client = StorageClient(child, worker, os.getpid() << 16)
+        process_context, worker, loop = self.process_context, self.worker, self.loop
+        self.storage_client = StorageClient(process_context, worker, os.getpid() << 16)
         worker.features[PolicySqlClient] = PolicySqlClient(
             self.storage_client.query, worker.counters, worker.log
         )
-        remote = _setup_sql_only_client(child, worker, self.storage_client)
-        if remote is not None:
-            loop.timeout_check_callbacks.append(remote.expire_fetched_records)
-        self.database_lists = setup_database_access(child, worker, self.storage_client.query)
+        sql_only_client = _setup_sql_only_client(process_context, worker, self.storage_client)
+        if sql_only_client is not None:
+            loop.timeout_check_callbacks.append(sql_only_client.expire_fetched_records)
+        self.database_lists = setup_database_access(
+            process_context, worker, self.storage_client.query
+        )
         if self.database_lists is not None:
             loop.once_per_second_tasks.append(self.database_lists.tick)
-        delayed_answers = setup_delayed_register_responses(child, worker)
-        if delayed_answers is not None:
-            loop.timeout_check_callbacks.append(delayed_answers.reject_timed_out_registers)
+        delayed_responses = setup_delayed_register_responses(process_context, worker)
+        if delayed_responses is not None:
+            loop.timeout_check_callbacks.append(delayed_responses.reject_timed_out_registers)
 
-    def prepare_reload(self, child: ChildProcessContext) -> ReloadCommitCallback:
+    def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a new configuration revision; return the function that applies it.
 
         Requests in progress continue with the settings and the policy they started with.
         """
         revision = WorkerConfigRevision(
-            child, run_script(child.policy_bytecode, child.config.routing.script)
+            process_context,
+            run_script(process_context.policy_bytecode, process_context.config.routing.script),
         )
 
         def commit() -> None:
@@ -333,38 +340,38 @@ class UdpWorker:
 
     def serve(self) -> int:
         """Run the main loop until told to exit; return the exit code 0."""
-        child, loop, lifecycle = self.process_context, self.loop, self.lifecycle
+        process_context, loop, lifecycle = self.process_context, self.loop, self.lifecycle
         # Edge-triggered, so the eventfd's counter never needs to be read.
         self.poller.register(loop.wake_fd, select.EPOLLIN | select.EPOLLET)
-        for fd in (child.stop_fd, child.supervisor_liveness_fd):
+        for fd in (process_context.stop_fd, process_context.supervisor_liveness_fd):
             self.poller.register(fd, select.EPOLLIN)
         self.counter_publisher.publish_counts()
         last_checked_at = -HEARTBEAT_INTERVAL_S
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
-        waiting = StoredRequestRecovery(child, loop.core, self.stored_requests)
-        waiting.resume_orphaned_requests()
-        loop.timeout_check_callbacks.append(waiting.tick)
+        recovery = StoredRequestRecovery(process_context, loop.core, self.stored_requests)
+        recovery.resume_orphaned_requests()
+        loop.timeout_check_callbacks.append(recovery.tick)
         scheduling = SchedulingSwitch(loop.counters, set_batch_mode)
         loop.run_iteration()
         while True:
             if self.worker.now - last_checked_at >= HEARTBEAT_INTERVAL_S:
                 last_checked_at = self.worker.now
-                child.heartbeat()
+                process_context.heartbeat()
                 scheduling.update()
-                stays = lifecycle.poll_command()
+                keeps_running = lifecycle.poll_command()
                 self.next_worker_socket_watcher.start_or_stop_watching(
                     lifecycle.current_command is WorkerCommand.SERVE
                 )
-                if not stays:
+                if not keeps_running:
                     return self.finish_and_exit()
                 loop.max_sleep_s = self.max_sleep_s()
             ready = loop.run_until_event(last_checked_at)
             for fd, events in ready:
-                if fd == child.supervisor_liveness_fd:
+                if fd == process_context.supervisor_liveness_fd:
                     return 0
-                if fd == child.stop_fd:
+                if fd == process_context.stop_fd:
                     lifecycle.clear_wakeup()
                     last_checked_at = -HEARTBEAT_INTERVAL_S
                 elif fd in self.watched_fds:
@@ -406,22 +413,24 @@ class UdpWorker:
         """Wait at start-up until the domains, addresses, dialplan and gateways are loaded from the
         database. SIP messages are buffered meanwhile.
         """
-        longest = (
+        timeout_s = (
             RESTART_DATA_LOAD_TIMEOUT_S
             if self.process_context.predecessor_last_heartbeat_at
             else INITIAL_DATA_LOAD_TIMEOUT_S
         )
-        until = time.monotonic() + longest
-        waiting: list[tuple[int, bytes, int, bytes]] = []
+        deadline = time.monotonic() + timeout_s
+        buffered: list[tuple[int, bytes, int, bytes]] = []
         sources = () if self.database_lists is None else (self.database_lists, self.gateways)
         while not all(source.is_initial_load_done for source in sources):
-            waiting += self.loop.process_internal_messages()
+            buffered += self.loop.process_internal_messages()
             for source in sources:
                 # now, rather than at the next once-per-second check
                 source.apply_updates_from_shared_memory()
-            if len(waiting) > MAX_DATAGRAMS_BUFFERED_AT_STARTUP:
-                self.loop.counters.add(INBOX_FULL, len(waiting) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP)
-                del waiting[MAX_DATAGRAMS_BUFFERED_AT_STARTUP:]
+            if len(buffered) > MAX_DATAGRAMS_BUFFERED_AT_STARTUP:
+                self.loop.counters.add(
+                    INBOX_FULL, len(buffered) - MAX_DATAGRAMS_BUFFERED_AT_STARTUP
+                )
+                del buffered[MAX_DATAGRAMS_BUFFERED_AT_STARTUP:]
             if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_INTERVAL_MS):
                 return
             if (
@@ -429,14 +438,14 @@ class UdpWorker:
                 is WorkerCommand.EXIT
             ):
                 return
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 self.process_context.log.warning("serving before the database is fully loaded")
                 break
         # in case something was published since the last check
         self.gateways.apply_updates_from_shared_memory()
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         self.policy_tasks.run_start_handlers()
-        self.loop.core.receive_batch(waiting)
+        self.loop.core.receive_batch(buffered)
 
     def finish_and_exit(self) -> int:
         """Process the remaining queued messages and return the exit code 0."""
@@ -473,27 +482,39 @@ class UdpWorker:
             self.poller.register(fd, mask)
 
 
-def load_initial_policy(child: ChildProcessContext) -> RoutingScript:
+def load_initial_policy(process_context: ChildProcessContext) -> RoutingScript:
     """Load the initial policy; raise `ConfigError` if it is missing an `await`."""
-    file = child.config.routing.script
-    script = run_script(child.policy_bytecode, file)
+    file = process_context.config.routing.script
+    script = run_script(process_context.policy_bytecode, file)
     # skip the slow check when a worker is restarted
-    if child.is_first_process_of_role and not child.predecessor_last_heartbeat_at:
+    if (
+        process_context.is_first_process_of_role
+        and not process_context.predecessor_last_heartbeat_at
+    ):
         from workers.settings.script_lint import reject_missing_awaits
 
-        reject_missing_awaits(child.policy_bytecode, script, file)
+        reject_missing_awaits(process_context.policy_bytecode, script, file)
     return script
 
 
-def create_task_scheduler(child: ChildProcessContext, worker: WorkerContext) -> PeriodicJobs:
+def create_task_scheduler(
+    process_context: ChildProcessContext, worker: WorkerContext
+) -> PeriodicJobs:
     """Create the scheduler for the policy's periodic tasks."""
-    slots, page = child.tables.process_table, child.tables.cluster
+    process_table, cluster_state = (
+        process_context.tables.process_table,
+        process_context.tables.cluster,
+    )
 
-    def acts(tag: str) -> bool:
-        return page is None or page.is_active_for_tag(tag.encode())
+    def is_active_for_tag(tag: str) -> bool:
+        return cluster_state is None or cluster_state.is_active_for_tag(tag.encode())
 
-    runs = PeriodicTaskCoordinator(child.tables.periodic_task_runs, child.process_row)
-    return PeriodicJobs(worker, runs, lambda row: slots.read_row(row).pid > 0, acts)
+    runs = PeriodicTaskCoordinator(
+        process_context.tables.periodic_task_runs, process_context.process_row
+    )
+    return PeriodicJobs(
+        worker, runs, lambda row: process_table.read_row(row).pid > 0, is_active_for_tag
+    )
 
 
 def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
@@ -501,109 +522,126 @@ def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
     return [DatagramSocket(fd, number) for number, fds in enumerate(listeners) for fd in fds]
 
 
-def _create_dispatcher(child: ChildProcessContext, counters: Counters) -> CallDispatcher:
+def _create_dispatcher(process_context: ChildProcessContext, counters: Counters) -> CallDispatcher:
     """Create the dispatcher that passes datagrams to the workers that own their calls."""
-    shards, inboxes = child.tables.shards, child.tables.inboxes
-    return CallDispatcher(child.index, shards, inboxes, child.inbox_eventfds, counters)
+    shards, inboxes = process_context.tables.shards, process_context.tables.inboxes
+    return CallDispatcher(
+        process_context.index, shards, inboxes, process_context.inbox_eventfds, counters
+    )
 
 
-def _select_location_table(child: ChildProcessContext) -> LocationTable:
+def _select_location_table(process_context: ChildProcessContext) -> LocationTable:
     """Return the location table: the shared one, or a private cache in sql-only mode."""
-    if child.config.storage.mode == SQL_ONLY:
-        return create_scratch_location_table(child.config, f"worker-{child.index + 1}")
-    return child.tables.location
+    if process_context.config.storage.mode == SQL_ONLY:
+        return create_scratch_location_table(
+            process_context.config, f"worker-{process_context.index + 1}"
+        )
+    return process_context.tables.location
 
 
-def build_home_node_router(child: ChildProcessContext, signer: Signer) -> HomeNodeRouter | None:
+def build_home_node_router(
+    process_context: ChildProcessContext, signer: Signer
+) -> HomeNodeRouter | None:
     """Create the router that forwards requests via the node through which a phone registered.
 
     That node is the contact's home node. Return None if every node can reach every contact
     directly.
     """
-    own, others = b"", {}
-    for cluster in child.config.cluster.clusters:
+    own_home, peer_homes = b"", {}
+    for cluster in process_context.config.cluster.clusters:
         for address, nodes in cluster.homes.items():
-            if child.config.node.id in nodes:
-                own = address.encode()
+            if process_context.config.node.id in nodes:
+                own_home = address.encode()
             else:
-                others.update(dict.fromkeys(nodes, address.encode()))
-    return HomeNodeRouter(signer, own, others) if others else None
+                peer_homes.update(dict.fromkeys(nodes, address.encode()))
+    return HomeNodeRouter(signer, own_home, peer_homes) if peer_homes else None
 
 
-def _find_draining_workers(child: ChildProcessContext) -> list[DrainingWorker]:
+def _find_draining_workers(process_context: ChildProcessContext) -> list[DrainingWorker]:
     """Return the older workers that may still be draining calls."""
-    inboxes, draining_calls = child.tables.inboxes, child.tables.draining_calls
+    inboxes, draining_calls = process_context.tables.inboxes, process_context.tables.draining_calls
     return [
         DrainingWorker(worker_index, calls, inbox, listeners)
-        for worker_index, listeners in child.listener_ids_by_draining_worker.items()
+        for worker_index, listeners in process_context.listener_ids_by_draining_worker.items()
         if (calls := draining_calls[worker_index]) is not None
         and (inbox := inboxes[worker_index]) is not None
     ]
 
 
-def _retry_after_header(child: ChildProcessContext) -> bytes:
+def _retry_after_header(process_context: ChildProcessContext) -> bytes:
     """Return the Retry-After header for requests rejected while waiting for the database."""
-    return b"Retry-After: %d\r\n" % max(1, child.config.registrar.retry_after)
+    return b"Retry-After: %d\r\n" % max(1, process_context.config.registrar.retry_after)
 
 
 def _setup_sql_only_client(
-    child: ChildProcessContext, worker: WorkerContext, storage_client: StorageClient
+    process_context: ChildProcessContext, worker: WorkerContext, storage_client: StorageClient
 ) -> SqlOnlyLocationClient | None:
     """Set up the database client for sql-only mode; return None in other modes."""
-    if child.config.storage.mode != SQL_ONLY:
+    if process_context.config.storage.mode != SQL_ONLY:
         return None
-    remote = SqlOnlyLocationClient(worker, storage_client.query, _retry_after_header(child))
-    worker.features[SqlOnlyLocationClient] = remote
-    return remote
+    client = SqlOnlyLocationClient(
+        worker, storage_client.query, _retry_after_header(process_context)
+    )
+    worker.features[SqlOnlyLocationClient] = client
+    return client
 
 
 def setup_delayed_register_responses(
-    child: ChildProcessContext, worker: WorkerContext
+    process_context: ChildProcessContext, worker: WorkerContext
 ) -> DelayedRegisterResponses | None:
     """Set up the queue that holds back REGISTER responses until the binding is in the database.
 
     Return None if the storage mode does not wait for database writes.
     """
-    settings = child.config.storage
+    settings = process_context.config.storage
     if settings.mode not in SYNCHRONOUS_WRITE_MODES:
         return None
-    delayed_answers = DelayedRegisterResponses(
-        child.tables.changes,
+    delayed_responses = DelayedRegisterResponses(
+        process_context.tables.changes,
         STORAGE_CHANGE_READER,
         settings.wait_seconds,
         settings.parked,
-        _retry_after_header(child),
-        child.tables.process_table.counters(child.process_row),
+        _retry_after_header(process_context),
+        process_context.tables.process_table.counters(process_context.process_row),
         worker.version_clock,
-        RejectedWritesCache(child.tables.rejected_writes),
+        RejectedWritesCache(process_context.tables.rejected_writes),
     )
-    worker.features[DelayedRegisterResponses] = delayed_answers
+    worker.features[DelayedRegisterResponses] = delayed_responses
     worker.internal_message_handlers[int(InternalMessage.DATABASE_WRITES_COMMITTED)] = (
-        delayed_answers.send_responses_once_stored
+        delayed_responses.send_responses_once_stored
     )
-    return delayed_answers
+    return delayed_responses
 
 
 def create_http_lookups(
-    child: ChildProcessContext, mailbox: Mailbox, worker: WorkerContext
+    process_context: ChildProcessContext, mailbox: Mailbox, worker: WorkerContext
 ) -> HttpLookupClient:
     """Create the client for HTTP lookups through the lookups process."""
-    first = os.getpid() << 32
+    first_id = os.getpid() << 32
     lookups = HttpLookupClient(
-        child.index, first, mailbox.put, worker.pending_operations, worker.counters, worker.log
+        process_context.index,
+        first_id,
+        mailbox.put,
+        worker.pending_operations,
+        worker.counters,
+        worker.log,
     )
     worker.internal_message_handlers[int(InternalMessage.HTTP_RESULT)] = lookups.on_result
     return lookups
 
 
-def create_resolver(child: ChildProcessContext, watch: SocketWatcher) -> DnsResolver:
+def create_resolver(process_context: ChildProcessContext, watch: SocketWatcher) -> DnsResolver:
     """Create the DNS resolver for the address families and transports of the listeners."""
-    settings = child.config.resolver
-    streams = () if child.stream_tables is None else child.stream_tables.listen_addresses
+    settings = process_context.config.resolver
+    streams = (
+        ()
+        if process_context.stream_tables is None
+        else process_context.stream_tables.listen_addresses
+    )
     return DnsResolver(
         map(str, settings.nameservers),
         timeout=settings.timeout_seconds,
-        families=sorted({6 if listener.is_v6 else 4 for listener in child.listeners}),
+        families=sorted({6 if listener.is_v6 else 4 for listener in process_context.listeners}),
         transports=sorted({UDP, *(stream.transport for stream in streams)}),
         on_socket=watch,
     )
@@ -618,12 +656,12 @@ def set_batch_mode(is_enabled: bool) -> None:
         priority.use_normal_scheduling(os.getpid())
 
 
-def run(child: ChildProcessContext) -> int:
+def run(process_context: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
-    memory.set_memory_limit(child.config.workers.memory_mb)
+    memory.set_memory_limit(process_context.config.workers.memory_mb)
     allocator.install()
-    worker = UdpWorker(child, SystemPoller)
+    worker = UdpWorker(process_context, SystemPoller)
     gc.freeze()
     gc.disable()  # the core's objects form reference cycles only while a transaction exists
-    wait_for_storage_ready(child)
+    wait_for_storage_ready(process_context)
     return worker.serve()

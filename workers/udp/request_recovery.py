@@ -98,9 +98,10 @@ class StoredRequestRecovery:
 
         If this node has just restarted, they are resumed only once its replicated data is in sync.
         """
-        page = self.cluster_state
-        is_synced = page is None or all(
-            page.is_synced(cluster.id) for cluster in self.process_context.config.cluster.clusters
+        cluster_state = self.cluster_state
+        is_synced = cluster_state is None or all(
+            cluster_state.is_synced(cluster.id)
+            for cluster in self.process_context.config.cluster.clusters
         )
         self.is_waiting_for_cluster_sync = (
             not is_synced and self.core.worker.now < self.cluster_sync_deadline
@@ -117,8 +118,10 @@ class StoredRequestRecovery:
             ):
                 try:
                     request, source = parse(row.data), address_from_sockaddr(row.sockaddr)
-                    until = self.request_store.stored_request_expiry(stored_request_key(request))
-                    resume_stored_request(self.core, request, source, row.listener, until)
+                    expires_at = self.request_store.stored_request_expiry(
+                        stored_request_key(request)
+                    )
+                    resume_stored_request(self.core, request, source, row.listener, expires_at)
                 except Exception as error:  # noqa: BLE001 - one request must not cost the others
                     self.core.log_internal_error(error)
 
@@ -143,17 +146,17 @@ class StoredRequestRecovery:
         now = int(time.time())
         if self.cluster_state is None:
             return standalone_expiry_cutoffs(self.process_context.config.node.id, now)
-        node, grace, before = self.cluster_state.expiry_cutoffs(self.sharing_tag)
-        return BindingExpiryCutoffs(node, now, grace, before)
+        node, grace, tombstone_cutoff = self.cluster_state.expiry_cutoffs(self.sharing_tag)
+        return BindingExpiryCutoffs(node, now, grace, tombstone_cutoff)
 
 
-def _virtual_ips(child: ChildProcessContext) -> dict[bytes, bytes]:
+def _virtual_ips(process_context: ChildProcessContext) -> dict[bytes, bytes]:
     """Return the virtual IP address of each sharing tag that is tied to one, in the same notation
     as a listener's host.
     """
     return {
         name.encode(): parse_address(tag.address.encode(), SIP_PORT).host
-        for cluster in child.config.cluster.clusters
+        for cluster in process_context.config.cluster.clusters
         for name, tag in cluster.tags.items()
         if tag.address is not None
     }

@@ -95,18 +95,18 @@ class WatchedFile:
         if now < self._next_check_at:
             return False
         self._next_check_at = now + FILE_CHECK_INTERVAL_S
-        before, commit_stamp = self._last_metadata, self._read_metadata()
-        if commit_stamp is None or commit_stamp == before:
+        previous, metadata = self._last_metadata, self._read_metadata()
+        if metadata is None or metadata == previous:
             return False
-        self._last_metadata = commit_stamp
+        self._last_metadata = metadata
         return True
 
     def _read_metadata(self) -> tuple[int, int, int] | None:
         try:
-            found = Path(self.path).stat()
+            stat = Path(self.path).stat()
         except OSError:
             return None
-        return found.st_ino, found.st_mtime_ns, found.st_size
+        return stat.st_ino, stat.st_mtime_ns, stat.st_size
 
 
 class DnsResolver:
@@ -178,9 +178,9 @@ class DnsResolver:
             return
         if self._hosts_file.has_changed(self._clock()):
             self._hosts = read_hosts_file(self._hosts_file.path)
-        listed = self._hosts.get(hop.host)
-        if listed:
-            callback(NextHopResult(static_addresses(hop, listed)))
+        hosts_entry = self._hosts.get(hop.host)
+        if hosts_entry:
+            callback(NextHopResult(static_addresses(hop, hosts_entry)))
             return
         self._resolve_first_existing_host(
             [NextHop(name, port, transport) for name in self._candidate_names(host)], callback
@@ -196,8 +196,8 @@ class DnsResolver:
         dots = name.count(b".")
         if dots >= self._search_list.ndots or name.endswith(b".") or not is_dns_name(name):
             return [name]
-        longer = [name + b"." + domain for domain in self._search_list.domains]
-        return [name, *longer] if dots else [*longer, name]
+        expanded = [name + b"." + domain for domain in self._search_list.domains]
+        return [name, *expanded] if dots else [*expanded, name]
 
     def _resolve_first_existing_host(self, hops: list[NextHop], callback: LookupCallback) -> None:
         """Resolve the first of several candidate host names that exists in DNS.
@@ -205,13 +205,13 @@ class DnsResolver:
         The candidates in `hops` are tried in order, and `callback` gets the result.
         """
 
-        def found(result: NextHopResult) -> None:
+        def on_result(result: NextHopResult) -> None:
             if result.failure_reason == NO_SUCH_HOST:
                 self._resolve_first_existing_host(hops[1:], callback)
             else:
                 callback(result)
 
-        self._start_lookup(hops[0], found if len(hops) > 1 else callback)
+        self._start_lookup(hops[0], on_result if len(hops) > 1 else callback)
 
     def _start_lookup(self, hop: NextHop, callback: LookupCallback) -> None:
         lookup = self.active_lookups.get(hop)
@@ -249,8 +249,8 @@ class DnsResolver:
             self._cares_channel.process_fd(NO_SOCKET, NO_SOCKET)
             self._deliver_results()
         now = self._clock()
-        late = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
-        for lookup in late:
+        overdue = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
+        for lookup in overdue:
             lookup.rfc3263_lookup_generator.close()
             self._finish_lookup(lookup, NextHopResult((), DNS_TIMEOUT))
 
@@ -281,8 +281,8 @@ class DnsResolver:
                     if results is None
                     else lookup.rfc3263_lookup_generator.send(results)
                 )
-            except StopIteration as end:
-                self._finish_lookup(lookup, end.value)
+            except StopIteration as stop:
+                self._finish_lookup(lookup, stop.value)
                 return
             if not may_query and any(self._cache.get(q, self._clock()) is None for q in queries):
                 self.rejected_lookup_count += 1
@@ -298,9 +298,9 @@ class DnsResolver:
         lookup.pending_query_count = 0
         now = self._clock()
         for index, query in enumerate(queries):
-            known = self._cache.get(query, now)
-            if known is not None:
-                lookup.results[index] = known
+            cached = self._cache.get(query, now)
+            if cached is not None:
+                lookup.results[index] = cached
                 continue
             lookup.pending_query_count += 1
             waiting = self.waiting_lookups_by_dns_query.get(query)
@@ -313,9 +313,9 @@ class DnsResolver:
     def _send_query(self, query: DnsQuery) -> None:
         self.query_count += 1
         now = self._query_sent_at[query] = self._clock()
-        has_others = not self._nameservers and self._nameservers_file.has_changed(now)
+        have_servers_changed = not self._nameservers and self._nameservers_file.has_changed(now)
         # c-ares caches negative results for a fixed hour, so reopen the channel to clear them.
-        if has_others or now - self._cares_channel_opened_at >= self._cache.negative_ttl:
+        if have_servers_changed or now - self._cares_channel_opened_at >= self._cache.negative_ttl:
             self._close_cares_channel()
             for lookup in self.waiting_lookups_by_dns_query:  # includes this query
                 self._submit_query(lookup)
@@ -323,7 +323,7 @@ class DnsResolver:
             self._submit_query(query)
 
     def _submit_query(self, query: DnsQuery) -> None:
-        def arrived(result: Any, error: int | None) -> None:
+        def on_result(result: Any, error: int | None) -> None:
             # Called from inside c-ares, which is not reentrant, so only queue the result.
             self._undelivered_results.append((query, result, error))
 
@@ -331,7 +331,7 @@ class DnsResolver:
             self._cares_channel = self._open_cares_channel()
             self._cares_channel_opened_at = self._clock()
         self._cares_channel.query(
-            query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], arrived
+            query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], on_result
         )
 
     def _close_cares_channel(self) -> None:
@@ -369,17 +369,17 @@ class DnsResolver:
         """Pass the results reported by c-ares to the lookups that are waiting for them."""
         while self._undelivered_results:
             query, result, error = self._undelivered_results.popleft()
-            answer = make_dns_result(query.record_type, result, error)
+            dns_result = make_dns_result(query.record_type, result, error)
             now = self._clock()
             self.slow_query_count += (
                 now - self._query_sent_at.pop(query, now) > SLOW_QUERY_THRESHOLD_S
             )
-            self.failure_count += answer.failed
-            self._cache.put(query, answer, now)
+            self.failure_count += dns_result.failed
+            self._cache.put(query, dns_result, now)
             for lookup, index in self.waiting_lookups_by_dns_query.pop(query, ()):
                 if self.active_lookups.get(lookup.hop) is not lookup:
                     continue  # this lookup has timed out
-                lookup.results[index] = answer
+                lookup.results[index] = dns_result
                 lookup.pending_query_count -= 1
                 if lookup.pending_query_count == 0:
                     self._advance_lookup(lookup, tuple(lookup.results))
@@ -403,20 +403,20 @@ class DnsSearchList(NamedTuple):
 def read_search_list(path: str) -> DnsSearchList:
     """Read the search list from a resolv.conf(5) file; it is empty if the file is unreadable."""
     domains: tuple[bytes, ...] = ()
-    dots = 1
+    ndots = 1
     try:
         lines = Path(path).read_bytes().splitlines()
     except OSError:
         return DnsSearchList()
     for line in lines:
-        word, *values = line.split() or [b""]
-        if word in (b"search", b"domain"):  # the last line wins
+        keyword, *values = line.split() or [b""]
+        if keyword in (b"search", b"domain"):  # the last line wins
             names = [value.lower().strip(b".") for value in values[:MAX_SEARCH_DOMAINS]]
             domains = tuple(name for name in names if is_dns_name(name))
-        elif word == b"options":
+        elif keyword == b"options":
             ndots_values = [value[6:] for value in values if value.startswith(b"ndots:")]
-            dots = next((int(item) for item in ndots_values if item.isdigit()), dots)
-    return DnsSearchList(domains, dots)
+            ndots = next((int(item) for item in ndots_values if item.isdigit()), ndots)
+    return DnsSearchList(domains, ndots)
 
 
 def make_dns_result(kind: str, result: Any, error: int | None) -> DnsResult:

@@ -62,10 +62,10 @@ class WorkerConfigRevision:
 
     def apply(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
         """Install this revision's settings and policy hooks in a worker and its event loop."""
-        child, config = self.process_context, self.process_context.config
+        process_context, config = self.process_context, self.process_context.config
         worker.identity, worker.registrar.rules = self.server_identity, self.registrar_rules
         worker.features[Ratelimit] = self.rate_limiter
-        apply_stir_settings(config.stir, worker, child.secret)
+        apply_stir_settings(config.stir, worker, process_context.secret)
         configure_for_policy(
             worker,
             self.policy_script.on_reply,
@@ -73,41 +73,43 @@ class WorkerConfigRevision:
             self.policy_script.uses_topology_hiding,
             self.policy_script.uses_transfers,
         )
-        worker.features[ProtectedAddresses].set_cluster_hosts(_peer_hosts(child))
+        worker.features[ProtectedAddresses].set_cluster_hosts(_peer_hosts(process_context))
         apply_worker_limits(config, worker)
         worker.load_shedder.apply_settings(build_overload_rules(config))
-        toolbox = worker.features[PolicyServices]
-        toolbox.find_password = self.policy_script.find_password
-        toolbox.owns_call_id = loop.dispatcher.owns_call_id
-        toolbox.bans = self.ban_manager
-        toolbox.custom_counters = PolicyCounters(
-            child.tables.policy_counters, config.metrics.counters
+        services = worker.features[PolicyServices]
+        services.find_password = self.policy_script.find_password
+        services.owns_call_id = loop.dispatcher.owns_call_id
+        services.bans = self.ban_manager
+        services.custom_counters = PolicyCounters(
+            process_context.tables.policy_counters, config.metrics.counters
         )
-        toolbox.tables = build_script_tables(config, child.tables.script_tables, worker)
+        services.tables = build_script_tables(config, process_context.tables.script_tables, worker)
         loop.set_flood_guard(self.flood_guard)
-        siblings = setup_anycast_router(child, worker, loop.sockets[0].anycast_router)
+        anycast_router = setup_anycast_router(
+            process_context, worker, loop.sockets[0].anycast_router
+        )
         for sock in loop.sockets:
-            sock.anycast_router = siblings
+            sock.anycast_router = anycast_router
         if worker.dialog_tracker is not None:
-            worker.dialog_tracker.store.rules = dialog_rules_from_config(child)
-        apply_auth_settings(child, worker)
+            worker.dialog_tracker.store.rules = dialog_rules_from_config(process_context)
+        apply_auth_settings(process_context, worker)
 
 
 def create_flood_guard(
-    child: ChildProcessContext, bans: SourceBanManager | None
+    process_context: ChildProcessContext, bans: SourceBanManager | None
 ) -> FloodGuard | None:
     """Create the flood guard, or return None if `[flood]` does not enable it."""
-    sources = child.tables.flood_sources
+    sources = process_context.tables.flood_sources
     if sources is None or bans is None:
         return None
-    counters = child.tables.process_table.counters(child.process_row)
-    urgent = build_emergency_matcher(child.config).matches_datagram
+    counters = process_context.tables.process_table.counters(process_context.process_row)
+    is_emergency = build_emergency_matcher(process_context.config).matches_datagram
     return FloodGuard(
-        sources, counters, FLOOD_STOPPED, FLOOD_DISPLACED, bans.on_rate_exceeded, urgent
+        sources, counters, FLOOD_STOPPED, FLOOD_DISPLACED, bans.on_rate_exceeded, is_emergency
     )
 
 
-def _peer_hosts(child: ChildProcessContext) -> set[bytes]:
+def _peer_hosts(process_context: ChildProcessContext) -> set[bytes]:
     """Return the IP addresses of the rest of the cluster.
 
     These are the other nodes, the virtual IPs and the addresses in `[cluster] homes`. They are
@@ -115,19 +117,31 @@ def _peer_hosts(child: ChildProcessContext) -> set[bytes]:
     addresses are left out, because only their listening ports are protected, not the whole host.
     """
     hosts: set[str] = set()
-    for cluster in child.config.cluster.clusters:
+    for cluster in process_context.config.cluster.clusters:
         hosts.update(peer.host for peer in cluster.peers.values())
         hosts.update(tag.address for tag in cluster.tags.values() if tag.address)
         hosts.update(home.rpartition(":")[0].strip("[]") for home in cluster.homes)
-    return {host.encode() for host in hosts} - {listener.host for listener in child.listeners}
+    return {host.encode() for host in hosts} - {
+        listener.host for listener in process_context.listeners
+    }
 
 
-def build_server_identity(child: ChildProcessContext) -> ServerIdentity:
+def build_server_identity(process_context: ChildProcessContext) -> ServerIdentity:
     """Build the server's `ServerIdentity` from its listeners, advertised addresses and domains."""
-    streams = () if child.stream_tables is None else child.stream_tables.listen_addresses
-    listener_selector = create_listener_selector(child.listeners, streams)
-    shown, hosts = advertised_addresses(child), local_host_names(child)
-    node = child.config.node.id if child.config.cluster.anycast else 0
+    streams = (
+        ()
+        if process_context.stream_tables is None
+        else process_context.stream_tables.listen_addresses
+    )
+    listener_selector = create_listener_selector(process_context.listeners, streams)
+    advertised, hosts = advertised_addresses(process_context), local_host_names(process_context)
+    node = process_context.config.node.id if process_context.config.cluster.anycast else 0
     return ServerIdentity(
-        child.listeners, configured_domains(child), streams, shown, listener_selector, hosts, node
+        process_context.listeners,
+        configured_domains(process_context),
+        streams,
+        advertised,
+        listener_selector,
+        hosts,
+        node,
     )

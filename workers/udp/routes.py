@@ -84,30 +84,30 @@ class ListenerSelector:
             self._local_addresses = self._read_local_addresses()
             self._listener_bitmask_by_destination.clear()
             self._cache_expires_at = now + KERNEL_ROUTE_CACHE_TTL_S
-        found = self._listener_bitmask_by_destination.get(address.host)
-        if found is None:
-            found = self._listener_bitmask_by_destination[address.host] = (
+        cached = self._listener_bitmask_by_destination.get(address.host)
+        if cached is None:
+            cached = self._listener_bitmask_by_destination[address.host] = (
                 self._listeners_for_kernel_route(self._query_kernel_route(address.host))
             )
-        return found
+        return cached
 
     def _listeners_for_kernel_route(self, route: KernelRoute) -> int:
         local_addresses = self._local_addresses
-        here = [
+        on_interface = [
             number
             for number, host in self._listener_hosts.items()
             if route.interface_index
             and local_addresses.interface_index_of_address(host) == route.interface_index
         ]
-        near = [
+        in_subnet = [
             n
-            for n in here
+            for n in on_interface
             if route.source_address
             and not _in_different_networks(
                 local_addresses, self._listener_hosts[n], route.source_address
             )
         ]
-        return sum(1 << number for number in near or here)
+        return sum(1 << number for number in in_subnet or on_interface)
 
 
 def _in_different_networks(
@@ -133,12 +133,14 @@ def query_kernel_route(host: bytes) -> KernelRoute:
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
     body = _RTMSG.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
     body += struct.pack("=HH", 4 + len(ip.packed), RTA_DST) + ip.packed
-    head = _NETLINK_HEADER.pack(_NETLINK_HEADER.size + len(body), RTM_GETROUTE, NLM_F_REQUEST, 0, 0)
+    header = _NETLINK_HEADER.pack(
+        _NETLINK_HEADER.size + len(body), RTM_GETROUTE, NLM_F_REQUEST, 0, 0
+    )
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
-        with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as kernel:
-            kernel.send(head + body)  # the response is ready when send() returns
-            return parse_netlink_route(kernel.recv(NETLINK_BUFFER_BYTES))
+        with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as netlink:
+            netlink.send(header + body)  # the response is ready when send() returns
+            return parse_netlink_route(netlink.recv(NETLINK_BUFFER_BYTES))
     except OSError:
         return KernelRoute()
 
@@ -146,12 +148,12 @@ def query_kernel_route(host: bytes) -> KernelRoute:
 def read_local_addresses() -> LocalAddressTable:
     """Return this machine's addresses, or an empty table if netlink is unavailable."""
     try:
-        watch = NetlinkAddressWatcher()
+        watcher = NetlinkAddressWatcher()
     except OSError:
         return LocalAddressTable()
-    watch.read_until_complete()
-    watch.close()
-    return watch.table
+    watcher.read_until_complete()
+    watcher.close()
+    return watcher.table
 
 
 def parse_netlink_route(response: bytes) -> KernelRoute:
@@ -161,8 +163,10 @@ def parse_netlink_route(response: bytes) -> KernelRoute:
     length, kind, _, _, _ = _NETLINK_HEADER.unpack_from(response)
     if kind != RTM_NEWROUTE:
         return KernelRoute()
-    found = dict(parse_netlink_attributes(response[_NETLINK_HEADER.size + _RTMSG.size : length]))
-    interface, source = found.get(RTA_OIF, b""), found.get(RTA_PREFSRC, b"")
+    attributes = dict(
+        parse_netlink_attributes(response[_NETLINK_HEADER.size + _RTMSG.size : length])
+    )
+    interface, source = attributes.get(RTA_OIF, b""), attributes.get(RTA_PREFSRC, b"")
     return KernelRoute(
         int(struct.unpack("=I", interface)[0]) if len(interface) == 4 else 0,
         ipaddress.ip_address(source) if len(source) in (4, 16) else None,
@@ -176,12 +180,12 @@ def create_listener_selector(
 
     Return None if no address family has more than one listener IP address, so there is no choice.
     """
-    ours = dict([*enumerate(listeners), *enumerate(streams, FIRST_STREAM_LISTENER_ID)])
-    v4 = {listener.host for listener in ours.values() if not listener.is_v6}
-    v6 = {listener.host for listener in ours.values() if listener.is_v6}
+    listener_by_id = dict([*enumerate(listeners), *enumerate(streams, FIRST_STREAM_LISTENER_ID)])
+    v4 = {listener.host for listener in listener_by_id.values() if not listener.is_v6}
+    v6 = {listener.host for listener in listener_by_id.values() if listener.is_v6}
     if len(v4) < 2 and len(v6) < 2:
         return None
-    return ListenerSelector(ours, query_kernel_route, read_local_addresses)
+    return ListenerSelector(listener_by_id, query_kernel_route, read_local_addresses)
 
 
 def _parse_ip_address(host: bytes) -> IpAddress:

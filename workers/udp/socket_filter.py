@@ -55,9 +55,9 @@ def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instructio
             accept,
         ]
     code.append((bpf.SET_INDEX, 0, 0, salt))
-    for at in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES, 4):
+    for offset in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES, 4):
         code += [
-            (bpf.LOAD, 0, 0, at),
+            (bpf.LOAD, 0, 0, offset),
             (bpf.XOR_INDEX, 0, 0, 0),
             (bpf.MULTIPLY, 0, 0, HASH_MULTIPLIER),
             (bpf.COPY_TO_INDEX, 0, 0, 0),
@@ -157,10 +157,12 @@ class LoadSheddingSocketFilter:
 
     def _count_filtered_drops(self) -> None:
         if self._drop_threshold:
-            before, self._last_drop_count = self._last_drop_count, self._kernel_drop_total()
-            unread = max(self._last_drop_count - before, 0)  # the worker may now read fewer sockets
-            self._load_shedder.count_kernel_drops(unread)
-            self._counters.add(SHED_UNREAD, unread)
+            previous, self._last_drop_count = self._last_drop_count, self._kernel_drop_total()
+            dropped = max(
+                self._last_drop_count - previous, 0
+            )  # the worker may now read fewer sockets
+            self._load_shedder.count_kernel_drops(dropped)
+            self._counters.add(SHED_UNREAD, dropped)
 
     def _kernel_drop_total(self) -> int:
         return sum(socket.kernel_drop_count() for socket in self._get_sockets_being_read())

@@ -21,6 +21,6 @@ cdef class StreamSender:
     cpdef list send_requests(self, list outbox, list failed)
     @cython.locals(responses=list)
     cpdef send_responses(self, list failed)
-    @cython.locals(address=Address, left=Address, flow=uint64_t, process_index=int, inbox=Inbox)
+    @cython.locals(address=Address, fallback=Address, flow=uint64_t, process_index=int, inbox=Inbox)
     cdef queue_for_streams_process(self, tuple entry, list failed)
     cdef int _process_for_address(self, Address address) except -2

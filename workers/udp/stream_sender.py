@@ -79,11 +79,11 @@ class StreamSender:
         address: Address = entry[1]
         flow = address.flow
         if flow and not self.flow_tables.is_open(flow):
-            left = self._fallback_destination(entry[0], address)
-            if left is None:
+            fallback = self._fallback_destination(entry[0], address)
+            if fallback is None:
                 failed.append(entry)
                 return
-            address = left
+            address = fallback
             flow = address.flow
         process_index = flow >> 56 if flow else self._process_for_address(address)
         if process_index < 0:
@@ -114,10 +114,10 @@ class StreamSender:
         The choice is stable, so that one connection is reused.
         """
         tables: list[FlowTable] = self.flow_tables.tables
-        taking = [
+        accepting = [
             table.process_index for table in tables if table.state == STREAMS_PROCESS_ACCEPTING
         ]
-        return taking[hash(address.sockaddr) % len(taking)] if taking else -1
+        return accepting[hash(address.sockaddr) % len(accepting)] if accepting else -1
 
 
 def on_request_unsent(worker: WorkerContext, data: bytes) -> None:

@@ -25,9 +25,15 @@ class TraceTapInstaller:
     """
 
     def __init__(
-        self, child: ChildProcessContext, worker: WorkerContext, traffic_stats: TrafficStats
+        self,
+        process_context: ChildProcessContext,
+        worker: WorkerContext,
+        traffic_stats: TrafficStats,
     ) -> None:
-        self.active_traces, self.tracer_inbox = child.tables.traces, child.tables.traced_messages
+        self.active_traces, self.tracer_inbox = (
+            process_context.tables.traces,
+            process_context.tables.traced_messages,
+        )
         self.worker = worker
         self.traffic_stats = traffic_stats
         self.applied_trace_list_version: tuple[int, ServerIdentity | None] = (0, None)
@@ -48,16 +54,16 @@ class TraceTapInstaller:
         if self.applied_trace_list_version == (self.active_traces.write_count, identity):
             return
         self.applied_trace_list_version = (self.active_traces.write_count, identity)
-        traces, before = decode_traces(self.active_traces.read()), self.traffic_stats.tap
+        traces, current_tap = decode_traces(self.active_traces.read()), self.traffic_stats.tap
         if not traces:
             self.traffic_stats.tap = None
             return
-        selection = TraceSelector(traces)
-        if before is not None:
-            selection.inherit_traced_calls(before.trace_selector)
-        own = tuple(
+        selector = TraceSelector(traces)
+        if current_tap is not None:
+            selector.inherit_traced_calls(current_tap.trace_selector)
+        listener_sockaddrs = tuple(
             listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners
         )
         self.traffic_stats.tap = TraceTap(
-            self.tracer_inbox, selection, own, self.traffic_stats.counters
+            self.tracer_inbox, selector, listener_sockaddrs, self.traffic_stats.counters
         )

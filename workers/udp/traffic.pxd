@@ -21,11 +21,11 @@ cdef int LENGTH[14]
 cdef int CLASS_OF[15]
 cdef long long ENDS_US[14]
 
-@cython.locals(p=Bytes, at=int)
+@cython.locals(p=Bytes, index=int)
 cpdef int method_index(bytes data) except -1
 @cython.locals(p=Bytes, code=int)
 cpdef int status_code_of(bytes data) except -1
-@cython.locals(step=int)
+@cython.locals(bucket=int)
 cpdef int histogram_bucket(long long time_us) except -1
 
 @cython.final
@@ -35,7 +35,7 @@ cdef class TrafficStats:
     cdef int received_count_by_message_class[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef count_received(self, list batch)
-    @cython.locals(pong="long long")
+    @cython.locals(response="long long")
     cpdef count_keepalive_responses(self, list responses)
     @cython.locals(data=bytes, code=int)
     cpdef count_sent(self, list outbox)

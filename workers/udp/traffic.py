@@ -63,11 +63,11 @@ def method_index(data: bytes) -> int:
     p = data
     if len(data) < MAX_METHOD_NAME_BYTES:
         return OTHER_METHOD_INDEX
-    at = FIRST_OF[p[0]]
-    while at < OTHER_METHOD_INDEX and FIRST[at] == p[0]:
-        if p[1] == SECOND[at] and p[2] == THIRD[at] and p[LENGTH[at]] == ord(" "):
-            return at
-        at += 1
+    index = FIRST_OF[p[0]]
+    while index < OTHER_METHOD_INDEX and FIRST[index] == p[0]:
+        if p[1] == SECOND[index] and p[2] == THIRD[index] and p[LENGTH[index]] == ord(" "):
+            return index
+        index += 1
     return OTHER_METHOD_INDEX
 
 
@@ -84,10 +84,10 @@ def status_code_of(data: bytes) -> int:
 
 def histogram_bucket(time_us: int) -> int:
     """Return the histogram bucket for a duration in microseconds."""
-    step = 0
-    while step < HISTOGRAM_BUCKET_COUNT - 1 and time_us > ENDS_US[step]:
-        step += 1
-    return step
+    bucket = 0
+    while bucket < HISTOGRAM_BUCKET_COUNT - 1 and time_us > ENDS_US[bucket]:
+        bucket += 1
+    return bucket
 
 
 class TrafficStats:
@@ -119,8 +119,8 @@ class TrafficStats:
 
     def count_keepalive_responses(self, responses: list[int]) -> None:
         """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
-        for pong in responses:
-            self.counters.add(RECEIVED_STATUS_COUNTER_OFFSET + (pong >> 32), 1)
+        for response in responses:
+            self.counters.add(RECEIVED_STATUS_COUNTER_OFFSET + (response >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing SIP messages, and copy them to the tracer if a trace is active."""

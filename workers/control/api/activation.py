@@ -33,8 +33,8 @@ class ProvisioningChangeActivator(CommandGroup):
     It updates the caches of this node and asks the other cluster nodes to update theirs.
     """
 
-    def __init__(self, child: ChildProcessContext, commands: CommandRegistry) -> None:
-        super().__init__(child)
+    def __init__(self, process_context: ChildProcessContext, commands: CommandRegistry) -> None:
+        super().__init__(process_context)
         self._commands = commands
 
     def activate(self, changes: Changes) -> None:
@@ -50,28 +50,32 @@ class ProvisioningChangeActivator(CommandGroup):
             raise ChangeNotAppliedError(str(error)) from None
         finally:
             # storage and the clusterer pass on removed registrations
-            self._child.change_ring_reader_waker.wake()
+            self._process_context.change_ring_reader_waker.wake()
 
     def _reload_table(self, table: str) -> None:
-        child = self._child
+        process_context = self._process_context
         self._notify_peers("", "", False, table)
         if table in RELOAD_COMMAND_BY_TABLE:
             self._commands.call(RELOAD_COMMAND_BY_TABLE[table], {})
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
-                sync_workers(child, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
-        elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in child.config.gateways.values()):
+                sync_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
+        elif any(
+            gateway.table == DR_GATEWAYS_TABLE
+            for gateway in process_context.config.gateways.values()
+        ):
             self._commands.call("dr_reload", {})
-            sync_workers(child, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
+            sync_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
 
     def _invalidate_cached_users(self, changes: Changes) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
-        sync_workers(self._child, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
+        sync_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
         names = changes.changed_users_and_aliases | changes.removed_users
         for user, domain in names:
             apply_credential_invalidation(
-                self._child, CredentialInvalidation(user, domain, is_removed=False, issued_at_ms=0)
+                self._process_context,
+                CredentialInvalidation(user, domain, is_removed=False, issued_at_ms=0),
             )
         for user, domain in changes.removed_users:
             self._remove_bindings(user, domain)
@@ -93,6 +97,8 @@ class ProvisioningChangeActivator(CommandGroup):
         If the inbox of the clusterer process is full, retry for a few seconds and then raise
         ChangeNotAppliedError.
         """
-        send = partial(invalidate_peer_credentials, self._child, user, domain, is_removed, table)
+        send = partial(
+            invalidate_peer_credentials, self._process_context, user, domain, is_removed, table
+        )
         if not send() and not self._poll_until(lambda: send() or None, CLUSTERER_TIMEOUT_S):
             raise ChangeNotAppliedError("the other nodes could not be notified")

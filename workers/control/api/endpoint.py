@@ -50,21 +50,23 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     def __init__(
         self,
-        child: ChildProcessContext,
+        process_context: ChildProcessContext,
         address: Endpoint,
         run: RpcHandler,
         commands: CommandRegistry,
         forks: ForkRunner,
     ) -> None:
-        super().__init__(child, address, run, commands, forks)
-        self._bearer_token = child.config.control.api_token.encode()
-        self._api_fork_runner = ForkRunner(child)  # separate slots, which commands do not wait for
+        super().__init__(process_context, address, run, commands, forks)
+        self._bearer_token = process_context.config.control.api_token.encode()
+        self._api_fork_runner = ForkRunner(
+            process_context
+        )  # separate slots, which commands do not wait for
         self._api_fork_runner.servers_to_close_in_fork = forks.servers_to_close_in_fork
         self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
         self._write_lock_fd = os.memfd_create("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
         self._openapi_document = orjson.dumps(build_document(API_RESOURCES_BY_NAME.values()))
-        for url in child.config.storage.sql_urls:
+        for url in process_context.config.storage.sql_urls:
             make_engine(make_url(url)).dispose()
 
     def check_request(self, request: h11.Request) -> None:
@@ -95,14 +97,16 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return `application/problem+json` for a rejected API request."""
-        plain = super().rejection_response(request, rejection)
+        plain_response = super().rejection_response(request, rejection)
         if not _is_api_request(request):
-            return plain
-        problem = Problem(plain.status, str(rejection))
-        if plain.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            problem = Problem(plain.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")])
-        reply = _json_response(plain.status, orjson.dumps(problem.document()))
-        headers = {**dict(reply.headers), **dict(plain.headers)}
+            return plain_response
+        problem = Problem(plain_response.status, str(rejection))
+        if plain_response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            problem = Problem(
+                plain_response.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")]
+            )
+        reply = _json_response(plain_response.status, orjson.dumps(problem.document()))
+        headers = {**dict(reply.headers), **dict(plain_response.headers)}
         return reply._replace(headers=tuple(headers.items()), must_discard_request_body=True)
 
     async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
@@ -135,7 +139,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         The result is the three-digit HTTP status code, followed directly by the JSON body.
         """
         target = _require_api_target(request)
-        handler = RequestHandler(self._child, self._commands, self._write_lock_fd, target)
+        handler = RequestHandler(self._process_context, self._commands, self._write_lock_fd, target)
         status, document = handler.handle(request, body)
         return b"%d%b" % (status, b"" if document is None else orjson.dumps(document))
 

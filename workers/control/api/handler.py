@@ -60,13 +60,19 @@ class RequestHandler:
     """
 
     def __init__(
-        self, child: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: ApiTarget
+        self,
+        process_context: ChildProcessContext,
+        commands: CommandRegistry,
+        lock_fd: int,
+        target: ApiTarget,
     ) -> None:
-        self._child, self._config = child, child.config
-        self._activator = ProvisioningChangeActivator(child, commands)
+        self._process_context, self._config = process_context, process_context.config
+        self._activator = ProvisioningChangeActivator(process_context, commands)
         self._write_lock_fd = lock_fd
         self._target, self._resource = target, target.resource
-        self._databases = [Database(url, child.log) for url in self._config.storage.sql_urls]
+        self._databases = [
+            Database(url, process_context.log) for url in self._config.storage.sql_urls
+        ]
 
     def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
         """Execute a provisioning API request and return the HTTP status and body. A failure is
@@ -78,7 +84,9 @@ class RequestHandler:
             return problem.status, problem.document()
         except Exception as error:  # noqa: BLE001 - its message might contain a password
             trace = "".join(format_tb(error.__traceback__))[-2_500:]
-            self._child.log.error("API request failed", error=type(error).__name__, trace=trace)
+            self._process_context.log.error(
+                "API request failed", error=type(error).__name__, trace=trace
+            )
             failure = Problem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
             return failure.status, failure.document()
         finally:
@@ -123,7 +131,7 @@ class RequestHandler:
     def _read(self, query: Callable[[Store[Any]], ResultT]) -> ResultT:
         """Run a query on the first database that is reachable."""
         for url in self._config.storage.sql_urls:
-            database = Database(url, self._child.log, is_read_only=True)
+            database = Database(url, self._process_context.log, is_read_only=True)
             try:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
@@ -154,7 +162,7 @@ class RequestHandler:
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
         finally:
             if results:
-                self._child.log.info(
+                self._process_context.log.info(
                     "provisioned",
                     resource=self._resource.name,
                     id=record_id,
@@ -181,8 +189,8 @@ class RequestHandler:
         try:
             for database in databases:
                 with self._translate_database_errors():
-                    work = partial(self._store_in_database, write, record_id, changes)
-                    results.append(database.run_in_transaction(work))
+                    transaction = partial(self._store_in_database, write, record_id, changes)
+                    results.append(database.run_in_transaction(transaction))
                 write.is_create_only = False  # the next database may be a replica of this one
         finally:
             fcntl.lockf(self._write_lock_fd, fcntl.LOCK_UN)

@@ -152,7 +152,10 @@ def _collection_operations(resource: Resource) -> JsonObject:
 
 def _record_operations(resource: Resource) -> JsonObject:
     name, model = resource.singular_name, _response_model(resource)
-    written = {200: _build_response("Replaced.", model), 201: _build_response("Created.", model)}
+    put_responses = {
+        200: _build_response("Replaced.", model),
+        201: _build_response("Created.", model),
+    }
     return {
         "parameters": [
             {
@@ -168,7 +171,7 @@ def _record_operations(resource: Resource) -> JsonObject:
         "get": _build_operation(
             resource, f"get_{name}", {200: _build_response("The record.", model)}, 404
         ),
-        "put": _build_operation(resource, f"put_{name}", written, 400, 404, 412, 413)
+        "put": _build_operation(resource, f"put_{name}", put_responses, 400, 404, 412, 413)
         | {
             "parameters": [IF_NONE_MATCH_PARAMETER],
             "requestBody": _request_body(resource.body_model),

@@ -91,7 +91,7 @@ def parse_paging(query: str) -> tuple[str, int]:
     for name in values:
         if name not in ("after", "limit"):
             raise invalid_value_problem((name,), "is not a query parameter; use after and limit")
-        if sum(name == other for other, _ in pairs) > 1:
+        if sum(name == given_name for given_name, _ in pairs) > 1:
             raise invalid_value_problem((name,), "is given more than once")
     after, limit = values.get("after", ""), values.get("limit", str(DEFAULT_PAGE_SIZE))
     if len(after) > MAX_CURSOR_CHARS or "\0" in after:

@@ -115,15 +115,15 @@ STATISTICS_HELP_TOPIC: Final = "statistics"  # the `help` topic that explains th
 class CommandRegistry(CommandGroup):
     """The registry of all commands that `sipherd ctl` can run."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
         self.rebuild_groups()
 
     def rebuild_groups(self) -> None:
         """Recreate the command groups, because some of them cache values from the configuration."""
         self._commands = self.commands()
         for group in COMMAND_GROUPS:
-            self._commands |= group(self._child).commands()
+            self._commands |= group(self._process_context).commands()
 
     def call(self, name: str, params: list[Any] | dict[str, Any]) -> Any:
         """Run the command `name` and return its result. Raise CommandError on failure."""
@@ -147,10 +147,12 @@ class CommandRegistry(CommandGroup):
 
         if name in SUBCOMMAND_BY_LEGACY_COMMAND:
             return f"Use `{SUBCOMMAND_BY_LEGACY_COMMAND[name]}` instead."
-        words = name.replace(".", ":")
-        found = self._find_command(words)
-        names = [found.__name__] if found else []
-        names = names or get_close_matches(words, self._commands, 3, MIN_SUGGESTION_SIMILARITY)
+        opensips4_name = name.replace(".", ":")
+        command = self._find_command(opensips4_name)
+        names = [command.__name__] if command else []
+        names = names or get_close_matches(
+            opensips4_name, self._commands, 3, MIN_SUGGESTION_SIMILARITY
+        )
         return (
             f"Did you mean {' or '.join(names)}? {HELP_COMMAND_HINT}"
             if names
@@ -225,10 +227,13 @@ def command_help(subject: str = "") -> dict[str, str]:
     if method is None:
         raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE, HELP_COMMAND_HINT)
     _, *parameters = inspect.signature(method).parameters.values()
-    words = [item.name if item.default is item.empty else f"[{item.name}]" for item in parameters]
+    usage_words = [
+        parameter.name if parameter.default is parameter.empty else f"[{parameter.name}]"
+        for parameter in parameters
+    ]
     return {
         "Help": inspect.getdoc(method) or "",
-        "Parameters": " ".join(words) or "none",
+        "Parameters": " ".join(usage_words) or "none",
         **{f"  {name}": text for name, text in describe_parameters(method).items()},
         "Result": describe_result(method.__name__),
         **{f"  .{name}": text for name, text in describe_fields(method.__name__).items()},
@@ -242,8 +247,8 @@ def _resolve_command(
 
     Return None if there is no such command.
     """
-    anew = {_opensips4_name(command): command for command in commands}
-    return commands.get(anew.get(name, name.rpartition(":")[2]))
+    by_opensips4_name = {_opensips4_name(command): command for command in commands}
+    return commands.get(by_opensips4_name.get(name, name.rpartition(":")[2]))
 
 
 def _opensips4_name(name: str) -> str:

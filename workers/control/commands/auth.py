@@ -46,16 +46,16 @@ class AccessCommands(CommandGroup):
         """Show the number of cached user lookups and of nonces in use."""
         tables = self._require_access_tables()
         counts = {f"{name}": 0 for name in CACHE_NAME_BY_KEY_PREFIX.values()}
-        absent = 0
+        not_found_count = 0
         for key, payload in self._scan_records(tables.query_cache):
             if payload[:1] == bytes((RESULT_FOUND,)):
                 counts[CACHE_NAME_BY_KEY_PREFIX.get(key[:1], "subscribers")] += 1
             elif payload[:1] == bytes((RESULT_NOT_FOUND,)):
-                absent += 1
+                not_found_count += 1
         nonces = tables.nonces
         return {
             **counts,
-            "absent": absent,
+            "absent": not_found_count,
             "capacity": tables.query_cache.capacity,
             "nonces": nonces.occupied_slot_count if nonces else 0,
             "nonces_capacity": nonces.capacity if nonces else 0,
@@ -68,9 +68,9 @@ class AccessCommands(CommandGroup):
         """Show the cache entry of a user, without the password and hashes."""
         cached_results = [
             self._auth_cache().get_result(key)
-            for key in subscriber_cache_keys(self._child.config, user, realm)
+            for key in subscriber_cache_keys(self._process_context.config, user, realm)
         ]
-        answer = next(
+        entry = next(
             (
                 cached_result
                 for cached_result in cached_results
@@ -78,18 +78,18 @@ class AccessCommands(CommandGroup):
             ),
             cached_results[0],
         )
-        if answer.state not in (RESULT_FOUND, RESULT_NOT_FOUND):
+        if entry.state not in (RESULT_FOUND, RESULT_NOT_FOUND):
             raise CommandError(NOT_FOUND, "User not cached")
-        present = answer.body[0] if answer.state == RESULT_FOUND else 0
+        hash_flags = entry.body[0] if entry.state == RESULT_FOUND else 0
         return {
             "user": user,
             "realm": realm,
-            "state": "known" if answer.state == RESULT_FOUND else "absent",
-            "age": int(time.time()) - answer.result_received_at,
+            "state": "known" if entry.state == RESULT_FOUND else "absent",
+            "age": int(time.time()) - entry.result_received_at,
             "algorithms": [
                 name
                 for bit, name in enumerate(("MD5", "SHA-256", "SHA-512-256"))
-                if present >> bit & 1
+                if hash_flags >> bit & 1
             ],
         }
 
@@ -100,18 +100,18 @@ class AccessCommands(CommandGroup):
         `removed=1` says that the user was deleted: nodes with their own copy of the table then
         deny the user without waiting for the deletion to be replicated.
         """
-        if not invalidate_peer_credentials(self._child, user, realm, bool(removed)):
+        if not invalidate_peer_credentials(self._process_context, user, realm, bool(removed)):
             raise CommandError(UNAVAILABLE_ERROR_CODE, "The clusterer's inbox is full: try again")
         if user:
             if not sum(
                 [
                     self._auth_cache().invalidate(key)
-                    for key in subscriber_cache_keys(self._child.config, user, realm)
+                    for key in subscriber_cache_keys(self._process_context.config, user, realm)
                 ]
             ):
                 raise CommandError(NOT_FOUND, "User not cached")
             return "OK"
-        clear_subscriber_cache(self._child, self._auth_cache())
+        clear_subscriber_cache(self._process_context, self._auth_cache())
         return "OK"
 
     # Domains
@@ -175,57 +175,58 @@ class AccessCommands(CommandGroup):
     def _dump_addresses(self, hosts_not_subnets: bool) -> dict[str, Any]:
         groups = AddressGroups()
         groups.replace_entries(self._read_list_rows(ADDRESS_TABLE_LIST_ID))
-        listed = [
+        rows = [
             _format_address_row(entry)
             for entry in groups.entries
             if _is_host(entry) == hosts_not_subnets
         ]
-        return {"Partitions": [{"name": "default", "Destinations": listed}]}
+        return {"Partitions": [{"name": "default", "Destinations": rows}]}
 
     def _reload_list(self, list_id: int) -> str:
         """Make one worker reload the domain, address or dialplan list from the database.
 
         `list_id` identifies the list. Return "OK" once the new rows are available to all workers.
         """
-        page, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
-        before = page.generation(list_index)
-        worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
+        shared_lists, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
+        old_generation = shared_lists.generation(list_index)
+        worker = self._process_context.tables.shards.owning_worker(0)  # any active worker will do
         if not send_internal_message(
-            self._child, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((list_id,))
+            self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((list_id,))
         ):
             raise CommandError(
                 UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again"
             )
 
-        def published() -> str | None:
-            return "OK" if page.generation(list_index) != before else None
+        def check_published() -> str | None:
+            return "OK" if shared_lists.generation(list_index) != old_generation else None
 
-        answer = self._poll_until(
-            published, self._child.config.storage.wait_seconds + LIST_RELOAD_EXTRA_WAIT_S
+        result = self._poll_until(
+            check_published,
+            self._process_context.config.storage.wait_seconds + LIST_RELOAD_EXTRA_WAIT_S,
         )
-        if answer is None:
+        if result is None:
             raise CommandError(
                 UNAVAILABLE_ERROR_CODE,
                 "The table was not reloaded, so the old rows remain in use: see the log",
             )
-        return answer
+        return result
 
     def _read_list_rows(self, list_id: int) -> list[list[bytes | None]]:
-        page, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
+        shared_lists, list_index = self._require_access_tables().locate_shared_table_copy(list_id)
         for _ in range(10):
-            found = page.read_rows(list_index)
-            if found is not None:
-                return found[1]
+            published = shared_lists.read_rows(list_index)
+            if published is not None:
+                return published[1]
         raise CommandError(UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")
 
     def _require_access_tables(self) -> AccessControlTables:
-        tables = self._child.tables.access_tables
+        tables = self._process_context.tables.access_tables
         if tables is None:
             raise CommandError(UNAVAILABLE_ERROR_CODE, "No database is in use: set [storage] urls")
         return tables
 
     def _auth_cache(self) -> UserCache:
-        return get_subscriber_cache(self._child, self._require_access_tables())
+        return get_subscriber_cache(self._process_context, self._require_access_tables())
 
 
 def _is_host(entry: AddressRow) -> bool:

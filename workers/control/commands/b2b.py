@@ -88,12 +88,12 @@ class B2bCommands(DialogCommandBase):
         target = _validate_target_uri(new_uri)
         if flag not in (None, 0, 1):
             raise CommandError(NOT_FOUND, "Invalid 'flag' parameter")
-        music = _validate_target_uri(prov_media_uri) if prov_media_uri else b""
+        media_uri = _validate_target_uri(prov_media_uri) if prov_media_uri else b""
         dialog = self._find_session(dialog_id)
         session_parties = self._connected_parties(dialog)
         if not session_parties:
             raise CommandError(CONFLICT_ERROR_CODE, "The call is not established yet")
-        if any(side.record.transfer_state for side in session_parties):
+        if any(party.record.transfer_state for party in session_parties):
             raise CommandError(
                 CONFLICT_ERROR_CODE, "A transfer of this call is already in progress"
             )
@@ -104,9 +104,9 @@ class B2bCommands(DialogCommandBase):
             and session_parties[0].call_end.dialog_key != session_parties[1].call_end.dialog_key
         ):
             session_party = next(
-                side for side in session_parties if side.call_end.dialog_key == dialog.key
+                party for party in session_parties if party.call_end.dialog_key == dialog.key
             )
-        self._start_transfer(session_party.call_end, target, music)
+        self._start_transfer(session_party.call_end, target, media_uri)
         return "OK"
 
     @command
@@ -121,8 +121,8 @@ class B2bCommands(DialogCommandBase):
         first, second = parse_entity("entity1", entity1), parse_entity("entity2", entity2)
         variables = {b"scenario": scenario_id.encode()}
         for item in context or []:
-            name, sign, value = item.partition("=")
-            if not sign or not name:
+            name, equals_sign, value = item.partition("=")
+            if not equals_sign or not name:
                 raise CommandError(BAD_REQUEST, "Bad format for context value")
             variables[name.encode()] = value.encode()
         self._originate_call(first, second, variables)
@@ -163,13 +163,13 @@ class B2bCommands(DialogCommandBase):
         """
         call_id, *tags = name.encode().split(b";")
         if len(tags) != 2:
-            found = self._find_dialog(name)
+            session = self._find_dialog(name)
         else:
-            opened = (
+            dialogs = (
                 self._require_dialog_tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags
             )
-            pairs = zip(opened, reversed(tags), strict=True)
-            found = next(
+            pairs = zip(dialogs, reversed(tags), strict=True)
+            session = next(
                 (
                     dialog
                     for dialog, tag in pairs
@@ -177,9 +177,9 @@ class B2bCommands(DialogCommandBase):
                 ),
                 None,
             )
-        if found is None or not found.is_live:
+        if session is None or not session.is_live:
             raise CommandError(NOT_FOUND, SESSION_NOT_FOUND_MESSAGE)
-        return found
+        return session
 
     def _connected_parties(self, dialog: Dialog) -> list[B2bSessionParty]:
         """Return the two parties that are connected in a call, the one on the older leg first.
@@ -198,22 +198,23 @@ class B2bCommands(DialogCommandBase):
                 B2bSessionParty(caller.other_party_endpoint, record),
             ]
         partner = bridge.bridged_endpoint
-        other = (
+        partner_dialog = (
             None
             if partner is None
             else self._require_dialog_tracker().get_dialog(partner.dialog_key)
         )
-        if partner is None or other is None or not other.is_live:
+        if partner is None or partner_dialog is None or not partner_dialog.is_live:
             return []
         call_end = CallEndpoint(
             dialog.key, dialog.did, bridge.callee_tag, not bridge.has_caller_left
         )
         session_parties = [
             B2bSessionParty(call_end, record),
-            B2bSessionParty(partner.other_party_endpoint, other.record()),
+            B2bSessionParty(partner.other_party_endpoint, partner_dialog.record()),
         ]
         return sorted(
-            session_parties, key=lambda side: (side.record.created_ms, side.record.dialog_id_number)
+            session_parties,
+            key=lambda party: (party.record.created_ms, party.record.dialog_id_number),
         )
 
     def _start_transfer(
@@ -229,26 +230,28 @@ class B2bCommands(DialogCommandBase):
             self._require_dialog_tracker().get_dialog(replaced_party.dialog_key),
             self._require_dialog_tracker().store.wall,
         )
-        plan = make_server_initiated_transfer(
+        transfer = make_server_initiated_transfer(
             replaced_party, target, secrets.token_hex(8).encode(), BRIDGE_COMMAND_NAME
         )
-        plan.moh_uri, plan.needs_transferee_offer = (
+        transfer.moh_uri, transfer.needs_transferee_offer = (
             media_uri,
-            int(self._child.config.dialog.renegotiate),
+            int(self._process_context.config.dialog.renegotiate),
         )
 
-        def want(record: DialogRecord) -> bool:
+        def store_transfer(record: DialogRecord) -> bool:
             if record.transfer_state or record.flags & at.FLAG_END_REQUESTED:
                 return False
-            store_transfer_state(record, plan)
+            store_transfer_state(record, transfer)
             record.next_check_at = now
             return True
 
-        if dialog is None or not dialog.is_live or not dialog.edit_record(want):
+        if dialog is None or not dialog.is_live or not dialog.edit_record(store_transfer):
             raise CommandError(
                 CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
             )
-        send_to_worker_of_call(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
+        send_to_worker_of_call(
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+        )
 
     def _originate_call(
         self, first: B2bEntity, second: B2bEntity, variables: dict[bytes, bytes]
@@ -258,7 +261,7 @@ class B2bCommands(DialogCommandBase):
         This only creates the dialog record and notifies a worker, which sends the INVITE.
         """
         tokens = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
-        renegotiate = self._child.config.dialog.renegotiate
+        renegotiate = self._process_context.config.dialog.renegotiate
         dialog = create_originated_call(
             self._require_dialog_tracker(), first, second, variables, tokens, renegotiate
         )
@@ -267,7 +270,9 @@ class B2bCommands(DialogCommandBase):
                 SERVICE_UNAVAILABLE,
                 "The dialog table is full, or the context variables are too large",
             )
-        send_to_worker_of_call(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
+        send_to_worker_of_call(
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+        )
 
 
 def create_originated_call(
@@ -293,22 +298,24 @@ def create_originated_call(
         end, second.uri, tokens[1], TRIGGER_COMMAND_NAME, second.build_from_header(first.uri)
     )
     transfer_state.has_transferor_left = 1
-    plan = TransferState(
+    initial_state = TransferState(
         STEP_TRANSFEREE_NOT_YET_CALLED,
         invite,
         suppress_notify=1,
         control_command=TRIGGER_COMMAND_NAME,
         follow_up_transfer=transfer_state.encode(),
     )
-    plan.needs_transferee_offer = int(renegotiate)
+    initial_state.needs_transferee_offer = int(renegotiate)
 
-    def want(record: DialogRecord) -> bool:
+    def store_transfer(record: DialogRecord) -> bool:
         record_party_left(record, end)
-        store_transfer_state(record, plan)
+        store_transfer_state(record, initial_state)
         record.next_check_at = tracker.store.wall
         return True
 
-    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.edit_record(want):
+    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.edit_record(
+        store_transfer
+    ):
         return dialog
     dialog.end(DialogEvent.INVITE_ABANDONED, EndReason.FAILED, 0)
     return None
@@ -317,14 +324,14 @@ def create_originated_call(
 def parse_entity(parameter: str, value: str) -> B2bEntity:
     """Parse an OpenSIPS entity parameter: an id, a URI and the caller name to display."""
     name, _, rest = value.partition(",")
-    uri, _, display = rest.partition(",")
+    uri, _, display_name = rest.partition(",")
     if not name.strip():
         raise CommandError(BAD_REQUEST, f"Missing ID for {parameter}")
     if not uri.strip():
         raise CommandError(BAD_REQUEST, f"Missing destination URI for {parameter}")
-    if not display.isprintable() or set(display) & set('"\\'):
+    if not display_name.isprintable() or set(display_name) & set('"\\'):
         raise CommandError(BAD_REQUEST, f"Bad format for {parameter}")
-    return B2bEntity(_validate_target_uri(uri.strip()), display.strip().encode())
+    return B2bEntity(_validate_target_uri(uri.strip()), display_name.strip().encode())
 
 
 def _build_first_invite(first: B2bEntity, second: B2bEntity, token: bytes) -> bytes:
@@ -351,8 +358,8 @@ def _validate_target_uri(value: str) -> bytes:
     except BadMessage:
         uri = None
     if uri is None or not uri.is_sip or uri.headers or uri.param(b"method"):
-        advice = "Use the form sip:NUMBER@DOMAIN."
-        raise CommandError(NOT_FOUND, "Invalid uri for the new destination", advice)
+        hint = "Use the form sip:NUMBER@DOMAIN."
+        raise CommandError(NOT_FOUND, "Invalid uri for the new destination", hint)
     return uri.raw
 
 

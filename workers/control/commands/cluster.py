@@ -30,8 +30,8 @@ CLUSTERER_NOT_RESPONDING: Final = "The clusterer process is not responding"
 class ClusterCommands(CommandGroup):
     """Management commands that show and change this node's cluster state."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
 
     # -- Status ------------------------------------------------------------------------------------
 
@@ -39,13 +39,13 @@ class ClusterCommands(CommandGroup):
     @command
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
         """Show whether this node is synchronised, why, and each peer's replication lag."""
-        known = self._read_status()
-        shown = [item["status"] for item in known["clusters"]]
+        status = self._read_status()
+        statuses = [item["status"] for item in status["clusters"]]
         if cluster_id:
-            shown = [item for item in shown if item["cluster_id"] == cluster_id]
-            if not shown:
+            statuses = [item for item in statuses if item["cluster_id"] == cluster_id]
+            if not statuses:
                 raise CommandError(NOT_FOUND, "Cluster not found")
-        return {"Epoch": known["epoch"], "Clusters": shown}
+        return {"Epoch": status["epoch"], "Clusters": statuses}
 
     @runs_inline
     @command
@@ -76,7 +76,7 @@ class ClusterCommands(CommandGroup):
     @command
     def clusterer_set_status(self, cluster_id: int, status: int, node_id: int = 0) -> str:
         """Disable (0) or enable (1) this node in a cluster, or this node's link to `node_id`."""
-        node = node_id or self._child.config.node.id
+        node = node_id or self._process_context.config.node.id
         return self._send_to_clusterer(
             "set_status", cluster=cluster_id, node=node, status=_parse_status_flag(status)
         )
@@ -122,14 +122,14 @@ class ClusterCommands(CommandGroup):
         return [item[field_name] for item in self._read_status()["clusters"]]
 
     def _read_status(self) -> dict[str, Any]:
-        page = self._child.tables.cluster_status
+        page = self._process_context.tables.cluster_status
         if page is None:
             raise CommandError(SERVER_ERROR, NO_CLUSTER_MESSAGE)
         text = page.read()
-        known: dict[str, Any] = orjson.loads(text) if text else {"at": 0}
-        if time.time() - known["at"] / 1_000 > STATUS_STALE_AFTER_S:
+        status: dict[str, Any] = orjson.loads(text) if text else {"at": 0}
+        if time.time() - status["at"] / 1_000 > STATUS_STALE_AFTER_S:
             raise CommandError(SERVER_ERROR, CLUSTERER_NOT_RESPONDING)
-        return known
+        return status
 
     def _send_to_clusterer(self, name: str, **arguments: Any) -> str:
         """Send a command to the clusterer process and wait for its result.
@@ -138,21 +138,21 @@ class ClusterCommands(CommandGroup):
         CommandError.
         """
         self._read_status()
-        number = time.time_ns()
-        message = orjson.dumps({"number": number, "name": name, "arguments": arguments})
-        mailbox = self._child.clusterer_mailbox
+        request_id = time.time_ns()
+        message = orjson.dumps({"number": request_id, "name": name, "arguments": arguments})
+        mailbox = self._process_context.clusterer_mailbox
         if mailbox is None or not mailbox.put(bytes((InternalMessage.CLUSTER_COMMAND,)) + message):
             raise CommandError(SERVER_ERROR, "The clusterer process is busy: try again")
 
-        def answered() -> str | None:
-            refusal: str | None = self._read_status()["answers"].get(str(number))
-            return refusal
+        def read_result() -> str | None:
+            error: str | None = self._read_status()["answers"].get(str(request_id))
+            return error
 
-        refusal = self._poll_until(answered, CLUSTERER_TIMEOUT_S)
-        if refusal is None:
+        error = self._poll_until(read_result, CLUSTERER_TIMEOUT_S)
+        if error is None:
             raise CommandError(SERVER_ERROR, CLUSTERER_NOT_RESPONDING)
-        if refusal:
-            raise CommandError(_error_code(refusal), refusal)
+        if error:
+            raise CommandError(_error_code(error), error)
         return "OK"
 
 

@@ -67,8 +67,8 @@ class CommandGroup:
     that runs them.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self._child = child
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        self._process_context = process_context
 
     def commands(self) -> dict[str, Callable[..., Any]]:
         """Return this group's commands by name."""
@@ -82,7 +82,7 @@ class CommandGroup:
         """Iterate over all records of a shared table, updating the heartbeat between batches."""
         for records in iter_batches(table.scan, SCAN_BATCH_RECORDS):
             yield from records
-            self._child.heartbeat()
+            self._process_context.heartbeat()
 
     def _poll_until(self, check: Callable[[], ResultT | None], seconds: float) -> ResultT | None:
         """Poll `check` until it returns a value, updating the heartbeat meanwhile.
@@ -90,11 +90,14 @@ class CommandGroup:
         Return None on timeout, or at once if the server is shutting down.
         """
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and not self._child.tables.worker_table.is_stopping:
-            found = check()
-            if found is not None:
-                return found
-            self._child.heartbeat()
+        while (
+            time.monotonic() < deadline
+            and not self._process_context.tables.worker_table.is_stopping
+        ):
+            result = check()
+            if result is not None:
+                return result
+            self._process_context.heartbeat()
             select.poll().poll(POLL_INTERVAL_MS)
         return None
 
@@ -104,14 +107,14 @@ def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any
     signature = inspect.signature(method, eval_str=True)
     try:
         if isinstance(params, list):
-            plain, keyword_params = _split_named_params(params, [*signature.parameters])
-            bound = signature.bind(*_merge_surplus_params(plain, signature), **keyword_params)
+            positional, keyword_params = _split_named_params(params, [*signature.parameters])
+            bound = signature.bind(*_merge_surplus_params(positional, signature), **keyword_params)
         else:
             bound = signature.bind(**params)
     except TypeError as error:
         accepted = ", ".join(signature.parameters) or "nothing"
-        advice = f"{method.__name__} takes {accepted}. {HELP_COMMAND_HINT}"
-        raise CommandError(INVALID_PARAMS, f"Invalid params: {error}", advice) from None
+        hint = f"{method.__name__} takes {accepted}. {HELP_COMMAND_HINT}"
+        raise CommandError(INVALID_PARAMS, f"Invalid params: {error}", hint) from None
     for key, value in bound.arguments.items():
         bound.arguments[key] = convert_parameter(key, value, signature.parameters[key].annotation)
     return method(*bound.args, **bound.kwargs)
@@ -127,26 +130,26 @@ def _split_named_params(params: list[Any], names: list[str]) -> tuple[list[Any],
 
     For example, ["alice", "count=5"] becomes ["alice"] and {"count": "5"}.
     """
-    for at in range(min(len(params), len(names))):
-        pairs = [str(word).partition("=")[::2] for word in params[at:]]
-        if all(name in names[at:] and value for name, value in pairs):
+    for index in range(min(len(params), len(names))):
+        pairs = [str(word).partition("=")[::2] for word in params[index:]]
+        if all(name in names[index:] and value for name, value in pairs):
             lists = {name: [value for key, value in pairs if key == name] for name, _ in pairs}
-            return params[:at], {n: item if item[1:] else item[0] for n, item in lists.items()}
+            return params[:index], {n: item if item[1:] else item[0] for n, item in lists.items()}
     return params, {}
 
 
 def _merge_surplus_params(params: list[Any], signature: inspect.Signature) -> list[Any]:
     """Merge surplus positional values into the last parameter if that parameter is a list."""
     annotations = [parameter.annotation for parameter in signature.parameters.values()]
-    last = len(annotations) - 1
+    last_index = len(annotations) - 1
     if (
-        last < 0
+        last_index < 0
         or len(params) <= len(annotations)
-        or annotations[last] not in {list[str], list[str] | None}
+        or annotations[last_index] not in {list[str], list[str] | None}
     ):
         return params
-    words = [str(word) for word in params[last:]]
-    return [*params[:last], ",".join(words)]
+    words = [str(word) for word in params[last_index:]]
+    return [*params[:last_index], ",".join(words)]
 
 
 def convert_parameter(key: str, value: Any, annotation: Any) -> Any:
@@ -155,9 +158,9 @@ def convert_parameter(key: str, value: Any, annotation: Any) -> Any:
         if value is None:
             return None
         annotation = get_args(annotation)[0]
-    read, description = _PARAMETER_PARSERS[annotation]
+    parse, description = _PARAMETER_PARSERS[annotation]
     try:
-        return read(value)
+        return parse(value)
     except ValueError:
         raise CommandError(INVALID_PARAMS, f"Invalid params: {key} must be {description}") from None
     except OverflowError:
@@ -165,17 +168,17 @@ def convert_parameter(key: str, value: Any, annotation: Any) -> Any:
 
 
 def _parse_int(value: Any) -> int:
-    found: int = int(str(value), 0) if not isinstance(value, bool) else value
-    if not -(1 << 63) <= found < 1 << 64:  # the integer range of the JSON sent between processes
+    number: int = int(str(value), 0) if not isinstance(value, bool) else value
+    if not -(1 << 63) <= number < 1 << 64:  # the integer range of the JSON sent between processes
         raise OverflowError
-    return found
+    return number
 
 
 def _parse_float(value: Any) -> float:
-    found = float(str(value))
-    if not math.isfinite(found):
+    number = float(str(value))
+    if not math.isfinite(number):
         raise ValueError
-    return found
+    return number
 
 
 def _parse_bool(value: Any) -> bool:

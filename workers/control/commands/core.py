@@ -28,10 +28,10 @@ from workers.system.version import VERSION
 class CoreCommands(CommandGroup):
     """Management commands for processes, log levels and statistics."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
-        self._process_table = child.tables.process_table
-        self._statistics = NodeStatistics(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
+        self._process_table = process_context.tables.process_table
+        self._statistics = NodeStatistics(process_context)
 
     @runs_inline
     @command
@@ -43,13 +43,13 @@ class CoreCommands(CommandGroup):
     @command
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
-        if reason := database_not_loaded_reason(get_health_sources(self._child.tables)):
+        if reason := database_not_loaded_reason(get_health_sources(self._process_context.tables)):
             raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {reason}")
-        now, since = int(time.time()), self._process_table.read_row(0).started_at
+        now, started_at = int(time.time()), self._process_table.read_row(0).started_at
         return {
             "Now": time.ctime(now),
-            "Up since": time.ctime(since),
-            "Up time": f"{now - since} [sec]",
+            "Up since": time.ctime(started_at),
+            "Up time": f"{now - started_at} [sec]",
         }
 
     @runs_inline
@@ -64,7 +64,9 @@ class CoreCommands(CommandGroup):
                     "Type": row.role,
                     "Started": row.started_at,
                     "Starts": row.start_count,
-                    "Edition": self._child.config_reload_state.get_active_revision(row.row),
+                    "Edition": self._process_context.config_reload_state.get_active_revision(
+                        row.row
+                    ),
                     "Version": row.version,
                     "Folder": row.program_directory,
                     **self._worker_state(row.row - FIRST_WORKER_PROCESS_TABLE_ROW),
@@ -81,13 +83,13 @@ class CoreCommands(CommandGroup):
         """
         if worker_index < 0:
             return {}
-        worker_table = self._child.tables.worker_table
+        worker_table = self._process_context.tables.worker_table
         phase = worker_table.phase(worker_index)
-        found = {"Generation": worker_table.generation(worker_index), "State": phase.name.lower()}
+        fields = {"Generation": worker_table.generation(worker_index), "State": phase.name.lower()}
         return (
-            {**found, "Calls": worker_table.active_calls(worker_index)}
+            {**fields, "Calls": worker_table.active_calls(worker_index)}
             if phase is WorkerPhase.DRAINING
-            else found
+            else fields
         )
 
     @runs_inline
@@ -99,17 +101,17 @@ class CoreCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "Unknown process")
         if not level:
             return {"Processes": [self._format_log_level(row) for row in rows]}
-        number = _parse_log_level(level)
+        level_number = _parse_log_level(level)
         if pid:
-            self._child.log_levels.set_level(number, rows[0].row)
-            return {"Log level": number, "PID": pid}
-        self._child.log_levels.set_level(number)
-        return {"New global log level": number}
+            self._process_context.log_levels.set_level(level_number, rows[0].row)
+            return {"Log level": level_number, "PID": pid}
+        self._process_context.log_levels.set_level(level_number)
+        return {"New global log level": level_number}
 
     def _format_log_level(self, row: Any) -> dict[str, Any]:
         return {
             "PID": row.pid,
-            "Log level": self._child.log_levels.get_level(row.row),
+            "Log level": self._process_context.log_levels.get_level(row.row),
             "Type": row.role,
         }
 
@@ -117,10 +119,10 @@ class CoreCommands(CommandGroup):
     @command
     def get_statistics(self, statistics: list[str]) -> dict[str, int]:
         """Show statistics, selected by "all", by "group:" or by name."""
-        found = self._statistics.select_values(statistics)
-        if not found:
+        values = self._statistics.select_values(statistics)
+        if not values:
             raise CommandError(NOT_FOUND, "Statistics Not Found", "`list_statistics` lists them.")
-        return found
+        return values
 
     @runs_inline
     @command
@@ -144,7 +146,11 @@ def _parse_log_level(level: str) -> int:
         number = int(level)
     except ValueError:
         raise CommandError(INVALID_PARAMS, f"Invalid params: unknown log level {level}") from None
-    return max(known for known in LEVEL_NUMBER_BY_NAME.values() if known <= max(-1, min(number, 4)))
+    return max(
+        level_number
+        for level_number in LEVEL_NUMBER_BY_NAME.values()
+        if level_number <= max(-1, min(number, 4))
+    )
 
 
 class ConnectionCommands(CommandGroup):
@@ -157,7 +163,7 @@ class ConnectionCommands(CommandGroup):
         if transport_name not in {b"", *TRANSPORT_NAMES}:
             names = b", ".join(TRANSPORT_NAMES).decode()
             raise CommandError(INVALID_PARAMS, f"Invalid params: transport must be one of {names}")
-        streams = self._child.stream_tables
+        streams = self._process_context.stream_tables
         if streams is None:
             return []
         return [
@@ -178,13 +184,17 @@ class ConnectionCommands(CommandGroup):
     @command
     def streams_close(self, flow: str) -> str:
         """Close the connection with the given flow ID, as shown by streams_list."""
-        streams = self._child.stream_tables
+        streams = self._process_context.stream_tables
         try:
-            number = int(flow, 16)
+            flow_id = int(flow, 16)
         except ValueError:
-            number = 0
-        if streams is None or not 0 <= number < 1 << 64 or not streams.flow_tables.is_open(number):
+            flow_id = 0
+        if (
+            streams is None
+            or not 0 <= flow_id < 1 << 64
+            or not streams.flow_tables.is_open(flow_id)
+        ):
             raise CommandError(NOT_FOUND, "no such connection")
-        if not streams.mailboxes[number >> 56].put(number.to_bytes(8, "little")):
+        if not streams.mailboxes[flow_id >> 56].put(flow_id.to_bytes(8, "little")):
             raise CommandError(SERVER_ERROR, "The streams process is busy: try again")
         return "OK"

@@ -140,17 +140,17 @@ class DialogCommands(DialogCommandBase):
     @command
     def dlg_find(self, about: str) -> dict[str, Any]:
         """Find dialogs by AoR, number, IP address or Call-ID."""
-        text_of, found = about.strip().encode(), []
+        search_bytes, dialogs = about.strip().encode(), []
         for dialog in self._iter_dialogs():
             # a cheap prefilter that rules out most dialogs
-            if normalize_search_name(text_of) in dialog.key + dialog.encoded_record:
+            if normalize_search_name(search_bytes) in dialog.key + dialog.encoded_record:
                 record = dialog.record()
-                if call_history_event(record).matches_search(text_of):
-                    found.append(
+                if call_history_event(record).matches_search(search_bytes):
+                    dialogs.append(
                         _format_dialog(record)
                         | {"account": decode_for_json(caller_account(record))}
                     )
-        return {"Dialogs": found}
+        return {"Dialogs": dialogs}
 
     @command
     def dlg_end_dlg(self, dialog_id: str, extra_hdrs: str = "") -> str:
@@ -176,65 +176,69 @@ class DialogCommands(DialogCommandBase):
                 profile.encode(), value.encode() or None, int(time.time())
             )
         )
-        shape = {"name": profile, "value": value or None, "count": size}
-        config = self._child.config
-        replicated = config.is_content_replicated("dialogs") or config.is_content_replicated(
+        result = {"name": profile, "value": value or None, "count": size}
+        config = self._process_context.config
+        is_replicated = config.is_content_replicated("dialogs") or config.is_content_replicated(
             "profiles"
         )
-        common_fields = {"shared": "no", "replicated": "yes" if replicated else "no"}
-        return {"Profile": {**shape, **common_fields}}
+        common_fields = {"shared": "no", "replicated": "yes" if is_replicated else "no"}
+        return {"Profile": {**result, **common_fields}}
 
     @command
     def profile_get_values(self, profile: str) -> list[dict[str, Any]]:
         """List the values of a profile with the number of dialogs for each."""
         tracker = self._require_dialog_tracker()
-        found = self._run_profile_operation(
+        counts = self._run_profile_operation(
             lambda: tracker.store.profiles.dialog_counts_by_value(
                 profile.encode(), int(time.time())
             )
         )
-        return [{"value": decode_for_json(value) or None, "count": size} for value, size in found]
+        return [{"value": decode_for_json(value) or None, "count": size} for value, size in counts]
 
     @command
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
         """List the dialogs in a profile."""
-        shapes = [
+        dialogs = [
             _format_dialog(dialog.record()) for dialog in self._profile_members(profile, value)
         ]
-        return {"Dialogs": shapes}
+        return {"Dialogs": dialogs}
 
     @command
     def subscriptions_list(self, aor: str = "") -> dict[str, Any]:
         """List BLF and presence subscriptions: all, or those that watch one AoR (user@domain)."""
-        table, now = self._child.tables.subscriptions, int(time.time())
+        table, now = self._process_context.tables.subscriptions, int(time.time())
         if table is None:
             raise CommandError(NOT_FOUND, DIALOGS_DISABLED_MESSAGE)
-        found: list[dict[str, Any]] = []
+        subscriptions: list[dict[str, Any]] = []
         for key, payload in self._scan_records(table):
-            watched = watched_aor(key)
-            if aor.removeprefix("sip:") in {"", decode_for_json(watched)}:
-                found += _format_watchers(watched, payload, now)
-        return {"Subscriptions": found}
+            watched_key = watched_aor(key)
+            if aor.removeprefix("sip:") in {"", decode_for_json(watched_key)}:
+                subscriptions += _format_watchers(watched_key, payload, now)
+        return {"Subscriptions": subscriptions}
 
     @command
     def list_all_profiles(self) -> dict[str, Any]:
         """List the dialog profiles."""
         config, names = (
-            self._child.config,
+            self._process_context.config,
             self._require_dialog_tracker().store.profiles.has_value_by_profile,
         )
-        shown = {*config.dialog.profiles, *config.dialog.profiles_no_value}
+        configured = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
-            shown.add(decode_for_json(GATEWAY_CALLS_PROFILE))
-        found = [(decode_for_json(name), has_value) for name, has_value in names.items()]
-        return {"Profiles": [{"name": name, "has value": t} for name, t in found if name in shown]}
+            configured.add(decode_for_json(GATEWAY_CALLS_PROFILE))
+        profiles = [(decode_for_json(name), has_value) for name, has_value in names.items()]
+        return {
+            "Profiles": [
+                {"name": name, "has value": t} for name, t in profiles if name in configured
+            ]
+        }
 
     @command
     def profile_end_dlgs(self, profile: str, value: str = "") -> str:
         """End all calls in a profile."""
         for dialog in self._profile_members(profile, value):
             self._terminate_dialog(dialog, b"")
-            self._child.heartbeat()
+            self._process_context.heartbeat()
         return "OK"
 
     @command
@@ -262,9 +266,9 @@ class DialogCommands(DialogCommandBase):
             lambda: self._require_dialog_tracker().store.profiles.make_table_key(name, value_bytes)
         )
         if clear_values:
-            for other, held in dialog.profiles():
-                if other == name and held != value_bytes:
-                    dialog.leave_profile(other, held)
+            for profile_name, profile_value in dialog.profiles():
+                if profile_name == name and profile_value != value_bytes:
+                    dialog.leave_profile(profile_name, profile_value)
         if not self._run_profile_operation(lambda: dialog.join_profile(name, value_bytes, 0)):
             raise CommandError(INVALID_PARAMS, "The dialog could not be added to the profile")
         return "OK"
@@ -311,14 +315,14 @@ class DialogCommands(DialogCommandBase):
                 INVALID_PARAMS, "Invalid params: index and counter must not be negative"
             )
         early, active = self._require_dialog_tracker().store.table.count_early_and_active()
-        shapes: list[dict[str, Any]] = []
-        seen = 0
-        for seen, dialog in enumerate(self._iter_dialogs(include_ended), 1):
-            if counter and seen > index + counter:
+        formatted: list[dict[str, Any]] = []
+        seen_count = 0
+        for seen_count, dialog in enumerate(self._iter_dialogs(include_ended), 1):
+            if counter and seen_count > index + counter:
                 break
-            if seen > index:
-                shapes.append(formatter(dialog.record()))
-        return {"count": early + active if counter else seen, "Dialogs": shapes}
+            if seen_count > index:
+                formatted.append(formatter(dialog.record()))
+        return {"count": early + active if counter else seen_count, "Dialogs": formatted}
 
     def _profile_members(self, profile: str, value: str) -> list[Dialog]:
         """Return the live dialogs that are in a dialog profile with the given value, or with any

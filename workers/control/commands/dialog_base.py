@@ -38,9 +38,9 @@ DIALOGS_DISABLED_MESSAGE: Final = "Dialog tracking is disabled: [dialog] enabled
 class DialogCommandBase(CommandGroup):
     """Base class for management commands that operate on tracked dialogs."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
-        self._dialog_tracker = create_dialog_tracker(child, HybridClock())
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
+        self._dialog_tracker = create_dialog_tracker(process_context, HybridClock())
 
     # -- Lookup -------------------------------------------------------------------------------
 
@@ -99,7 +99,7 @@ class DialogCommandBase(CommandGroup):
         If the notification is lost, the timekeeper process repeats it.
         """
         owner = dialog.record().owner_node
-        if dialog.state in EARLY_STATES and owner not in {0, self._child.config.node.id}:
+        if dialog.state in EARLY_STATES and owner not in {0, self._process_context.config.node.id}:
             self._terminate_via_owner(dialog)
             return
         if headers and not dialog.set_variable(BYE_HEADERS_VARIABLE, headers):
@@ -107,7 +107,9 @@ class DialogCommandBase(CommandGroup):
         dialog.edit_record(
             partial(mark_for_termination, now=self._require_dialog_tracker().store.wall)
         )
-        send_to_worker_of_call(self._child, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key)
+        send_to_worker_of_call(
+            self._process_context, dialog.call_id, InternalMessage.DIALOG_DUE, dialog.key
+        )
 
     def _terminate_via_owner(self, dialog: Dialog) -> None:
         """Mark an early dialog for termination by the node that owns it.

@@ -75,14 +75,16 @@ STATE_VALUES_HINT: Final = "state must be a (active), i (inactive) or p (probing
 class GatewayTableCommands(CommandGroup):
     """Base class for commands on gateways or media relays that may come from a database."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
-        self._state_table = child.tables.gateways
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
+        self._state_table = process_context.tables.gateways
         self._gateway_definitions = GatewayDefinitionSource(
-            child.config.node.runtime_dir, child.tables.gateways
+            process_context.config.node.runtime_dir, process_context.tables.gateways
         )
-        node = child.config.node.id
-        self._replicated_states = GatewayStateStore(child.tables.destinations, node, HybridClock())
+        node = process_context.config.node.id
+        self._replicated_states = GatewayStateStore(
+            process_context.tables.destinations, node, HybridClock()
+        )
 
     def _state_row(self, entry: GatewayEntry) -> int:
         """Return the number of the gateway's row in the shared-memory table of gateway states.
@@ -102,19 +104,22 @@ class GatewayTableCommands(CommandGroup):
         self._poll_until(
             lambda: None if self._state_table.is_loading_from_db else True, GATEWAY_RELOAD_TIMEOUT_S
         )
-        before, loads = self._state_table.snapshot_generation, self._state_table.db_load_attempts
+        old_generation, load_attempts = (
+            self._state_table.snapshot_generation,
+            self._state_table.db_load_attempts,
+        )
         query = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
-        if not storage_mailbox(self._child).put(query):
+        if not storage_mailbox(self._process_context).put(query):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
             self._poll_until(
-                lambda: self._state_table.db_load_attempts != loads or None,
+                lambda: self._state_table.db_load_attempts != load_attempts or None,
                 GATEWAY_RELOAD_TIMEOUT_S,
             )
             is None
         ):
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
-        if self._state_table.snapshot_generation == before:
+        if self._state_table.snapshot_generation == old_generation:
             raise CommandError(SERVER_ERROR, "Failed to reload")
 
 
@@ -125,11 +130,11 @@ class GatewayCommands(GatewayTableCommands):
     def gateway_list(self) -> dict[str, Any]:
         """List all gateways with their state, concurrent calls and call statistics."""
         state_by_site = self._states_at_other_sites()
-        shown = [
+        gateways = [
             self._format_gateway(entry, state_by_site.get(entry.name, {}))
             for entry in unique_gateway_entries(self._gateway_sets())
         ]
-        return {"Gateways": shown}
+        return {"Gateways": gateways}
 
     # -- dispatcher ---------------------------------------------------------------------------
 
@@ -138,12 +143,12 @@ class GatewayCommands(GatewayTableCommands):
         """List the gateway sets with each gateway's state. `full` adds weights and priorities."""
         sets = [
             {
-                "id": group.database_set_id if group.database_table else title,
+                "id": group.database_set_id if group.database_table else set_name,
                 "Destinations": [
                     self._format_ds_list_entry(member, group, full) for member in group.members
                 ],
             }
-            for title, group in self._gateway_sets().items()
+            for set_name, group in self._gateway_sets().items()
         ]
         return {"PARTITIONS": [{"name": partition or "default", "SETS": sets}]}
 
@@ -153,8 +158,8 @@ class GatewayCommands(GatewayTableCommands):
         enabled = IS_ENABLED_BY_DS_STATE.get(state.strip().lower())
         if enabled is None:
             raise CommandError(SERVER_ERROR, "Bad state value", STATE_VALUES_HINT)
-        for item in self._find_sets(group):
-            for entry in item.members:
+        for gateway_set in self._find_sets(group):
+            for entry in gateway_set.members:
                 if address in {entry.uri, entry.name}:
                     self._set_enabled(entry, enabled)
                     return "OK"
@@ -171,21 +176,21 @@ class GatewayCommands(GatewayTableCommands):
     def lb_list(self) -> dict[str, Any]:
         """List the gateways that have a capacity, with their current load."""
         groups = self._gateway_sets()
-        shown = [
+        destinations = [
             {
                 "uri": entry.uri,
                 "id": entry.number or entry.name,
-                "group": group.database_set_id if group.database_table else title,
+                "group": group.database_set_id if group.database_table else set_name,
                 "enabled": _yes_or_no(self._is_usable(entry)),
                 "auto-reenable": "on" if group.probe_interval_s else "off",
                 "Resources": self._format_resources(entry),
                 **_format_attrs(entry, "attrs"),
             }
-            for title, group in groups.items()
+            for set_name, group in groups.items()
             for entry in group.members
             if entry.calls
         ]
-        return {"Destinations": shown}
+        return {"Destinations": destinations}
 
     @command
     def lb_status(self, destination_id: str, new_status: str = "") -> Any:
@@ -222,13 +227,13 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def lb_reload(self) -> str:
         """Reload the gateway tables from the database, preserving states and call counts."""
-        done = self._reload_gateways()
+        result = self._reload_gateways()
         for entry in unique_gateway_entries(self._gateway_sets()):
             for name in (entry.name.encode(), *entry.resource_limits):
                 row = self._state_table.find_row(name)
                 if row >= 0:
                     self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 0)
-        return done
+        return result
 
     # -- drouting -----------------------------------------------------------------------------
 
@@ -236,7 +241,7 @@ class GatewayCommands(GatewayTableCommands):
     def dr_gw_status(self, gw_id: str = "", status: str = "", partition_name: str = "") -> Any:
         """Show the state of all gateways or of one, or enable (1, 2) or disable (0) a gateway."""
         if not gw_id:
-            shown = [
+            gateways = [
                 {
                     "ID": entry.name,
                     "IP": entry.uri.partition(":")[2],
@@ -245,7 +250,7 @@ class GatewayCommands(GatewayTableCommands):
                 }
                 for entry in unique_gateway_entries(self._gateway_sets())
             ]
-            return {"Gateways": shown}
+            return {"Gateways": gateways}
         for entry in unique_gateway_entries(self._gateway_sets()):
             if entry.name == gw_id:
                 if status:
@@ -272,16 +277,16 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
         """Show the prefix and the gateways that a number would currently be routed by."""
-        found = self._require_dynamic_router().find_rule(number, group_id)
-        if found is None:
+        match = self._require_dynamic_router().find_rule(number, group_id)
+        if match is None:
             return "No match"
-        prefix, rule = found
-        listed = [
+        prefix, rule = match
+        gateway_list = [
             {"CARRIER": name[1:]} if name.startswith("#") else {"GATEWAY": name}
             for name, _ in rule.destinations
         ]
-        shown = {"Matched Prefix": prefix, "GW List": listed}
-        return shown | ({"ATTRS": rule.attrs} if rule.attrs else {})
+        result = {"Matched Prefix": prefix, "GW List": gateway_list}
+        return result | ({"ATTRS": rule.attrs} if rule.attrs else {})
 
     @command
     def dr_carrier_status(
@@ -289,19 +294,19 @@ class GatewayCommands(GatewayTableCommands):
     ) -> Any:
         """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
         carriers = self._require_dynamic_router().carriers
-        used = {
+        enabled_by_name = {
             item.name[1:]: self._is_enabled(item) for item in self._gateway_definitions.carriers
         }
         if not carrier_id:
-            shown = [
+            listing = [
                 {
                     "ID": name,
                     **({"ATTRS": item.attrs} if item.attrs else {}),
-                    "Enabled": _yes_or_no(used[name]),
+                    "Enabled": _yes_or_no(enabled_by_name[name]),
                 }
                 for name, item in carriers.items()
             ]
-            return {"Carriers": shown}
+            return {"Carriers": listing}
         carrier = carriers.get(carrier_id)
         if carrier is None:
             raise CommandError(NOT_FOUND, "Carrier ID not found")
@@ -311,7 +316,7 @@ class GatewayCommands(GatewayTableCommands):
                 convert_parameter("status", status, bool),
             )
             return "OK"
-        return {"Enabled": _yes_or_no(used[carrier_id])}
+        return {"Enabled": _yes_or_no(enabled_by_name[carrier_id])}
 
     # -- uac_registrant -----------------------------------------------------------------------
 
@@ -334,10 +339,10 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def reg_reload(self, aor: str = "", contact: str = "", registrar: str = "") -> str:
         """Reload the outbound registration accounts. Changed accounts register immediately."""
-        done = self._reload_gateways()
+        result = self._reload_gateways()
         if aor or contact or registrar:
             self._find_registrant(aor, contact, registrar, "No such registrant in database")
-        return done
+        return result
 
     @command
     def reg_enable(self, aor: str, contact: str, registrar: str) -> str:
@@ -373,14 +378,14 @@ class GatewayCommands(GatewayTableCommands):
         any contact. If no gateway matches, raise CommandError with the message `not_found_message`.
         """
         for entry in self._gateways_with_registration():
-            where = entry.registrar or entry.uri
-            if (entry.aor, entry.contact or contact, where) == (aor, contact, registrar):
+            registrar_uri = entry.registrar or entry.uri
+            if (entry.aor, entry.contact or contact, registrar_uri) == (aor, contact, registrar):
                 return entry
         raise CommandError(NOT_FOUND, not_found_message)
 
     def _format_registrant(self, entry: GatewayEntry) -> dict[str, Any]:
         row = self._state_row(entry)
-        until = self._state_table.read_u64(row, REGISTERED_UNTIL_FIELD)
+        registered_until = self._state_table.read_u64(row, REGISTERED_UNTIL_FIELD)
         third_party = entry.third_party_registrant
         return {
             "AOR": entry.aor,
@@ -390,7 +395,7 @@ class GatewayCommands(GatewayTableCommands):
             ],
             "enabled": _yes_or_no(not self._state_table.is_disabled(row)),
             "last_register_sent": time.ctime(self._state_table.read_u64(row, REGISTERED_AT_FIELD)),
-            "registration_t_out": time.ctime(until),
+            "registration_t_out": time.ctime(registered_until),
             "registrar": entry.registrar or entry.uri,
             "binding": entry.contact,
             **({"binding_params": entry.contact_params} if entry.contact_params else {}),
@@ -403,7 +408,7 @@ class GatewayCommands(GatewayTableCommands):
     # -- Shared helpers -----------------------------------------------------------------------
 
     def _gateway_sets(self) -> dict[str, GatewaySetDefinition]:
-        if self._gateway_definitions.reload_if_changed(self._child.config.gateways):
+        if self._gateway_definitions.reload_if_changed(self._process_context.config.gateways):
             for entry in (
                 *unique_gateway_entries(self._gateway_definitions.gateway_sets),
                 *self._gateway_definitions.carriers,
@@ -422,10 +427,12 @@ class GatewayCommands(GatewayTableCommands):
         An exact name match returns only that set. Otherwise all sets with that id are returned,
         with those from the `dispatcher` table first.
         """
-        groups, last = self._gateway_sets(), name.rpartition(":")[2]
+        groups, set_id = self._gateway_sets(), name.rpartition(":")[2]
         if name in groups:
             return [groups[name]]
-        matching = [item for title, item in groups.items() if title.rpartition(":")[2] == last]
+        matching = [
+            item for set_name, item in groups.items() if set_name.rpartition(":")[2] == set_id
+        ]
         return sorted(matching, key=lambda item: item.database_table != DISPATCHER_TABLE)
 
     def _require_dynamic_router(self) -> DynamicRouter:
@@ -450,7 +457,7 @@ class GatewayCommands(GatewayTableCommands):
         return self._count_gateway_calls(entry.name.encode())
 
     def _count_gateway_calls(self, name: bytes) -> int:
-        profiles = self._child.tables.profiles
+        profiles = self._process_context.tables.profiles
         return (
             0
             if profiles is None
@@ -463,22 +470,24 @@ class GatewayCommands(GatewayTableCommands):
         A call that was routed without naming a resource counts against every resource.
         """
         loads = {name: self._count_gateway_calls(name) for name in entry.resource_limits}
-        unnamed = self._active_calls(entry) - sum(loads.values())
-        found = []
+        unnamed_load = self._active_calls(entry) - sum(loads.values())
+        resources = []
         for resource, limit in entry.call_limits_by_resource.items():
             name = gateway_profile_value(entry.name, resource).encode()
             row = self._state_table.find_row(name if name in loads else entry.name.encode())
-            resized = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
-            limit = resized - 1 if resized else limit
-            found.append({"name": resource, "max": limit, "load": unnamed + loads.get(name, 0)})
-        return found
+            override = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
+            limit = override - 1 if override else limit
+            resources.append(
+                {"name": resource, "max": limit, "load": unnamed_load + loads.get(name, 0)}
+            )
+        return resources
 
     def _format_ds_list_entry(
         self, entry: GatewayEntry, gateway_set: GatewaySetDefinition, full: bool
     ) -> dict[str, Any]:
         row = self._state_row(entry)
-        down = self._state_table.read_u32(row, IS_DOWN_FIELD)
-        state = "Probing" if down else "Active"
+        is_down = self._state_table.read_u32(row, IS_DOWN_FIELD)
+        state = "Probing" if is_down else "Active"
         output = {
             "URI": entry.uri,
             "state": "Inactive" if self._state_table.is_disabled(row) else state,
@@ -512,7 +521,7 @@ class GatewayCommands(GatewayTableCommands):
 
     def _format_gateway(self, entry: GatewayEntry, state_by_site: dict[str, str]) -> dict[str, Any]:
         table, row = self._state_table, self._state_row(entry)
-        down = bool(table.read_u32(row, IS_DOWN_FIELD))
+        is_down = bool(table.read_u32(row, IS_DOWN_FIELD))
         attempted_calls, ringing_calls = (
             table.read_counter(row, CALLS_ATTEMPTED_COUNTER),
             table.read_counter(row, CALLS_RUNG_COUNTER),
@@ -522,8 +531,8 @@ class GatewayCommands(GatewayTableCommands):
             "name": entry.name,
             "uri": entry.uri,
             "enabled": not table.is_disabled(row),
-            "up": not down,
-            "reason": table.down_reason(row).decode("utf-8", "replace") if down else "",
+            "up": not is_down,
+            "reason": table.down_reason(row).decode("utf-8", "replace") if is_down else "",
             "since": table.read_u64(row, STATE_CHANGED_AT_FIELD) or None,
             "rests_seconds": max(0, pause_left_ms // 1_000),
             "calls": self._active_calls(entry),
@@ -552,26 +561,26 @@ class GatewayCommands(GatewayTableCommands):
         This quota is the node's part of the gateway's cluster-wide call limit. Return None if the
         limit is not divided among nodes.
         """
-        profiles = self._child.tables.profiles
+        profiles = self._process_context.tables.profiles
         if profiles is None:
             return None
         return gateway_quota(profiles, entry.name.encode(), int(time.time()))
 
     def _states_at_other_sites(self) -> dict[str, dict[str, str]]:
         """Return the up/down state that other sites report, by gateway name and site."""
-        local_site = self._child.config.node.site.encode()
-        found: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for fact in self._replicated_states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH):
+        local_site = self._process_context.config.node.site.encode()
+        states: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        for record in self._replicated_states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH):
             site, name = (
                 decode_for_json(item)
-                for item in (fact.gateway_or_node_key[0], fact.gateway_or_node_key[-1])
+                for item in (record.gateway_or_node_key[0], record.gateway_or_node_key[-1])
             )
-            if fact.gateway_or_node_key[0] != local_site:
-                found[name][site] = "down" if fact.payload[:1] == b"\1" else "up"
-        return found
+            if record.gateway_or_node_key[0] != local_site:
+                states[name][site] = "down" if record.payload[:1] == b"\1" else "up"
+        return states
 
     def _reload_gateways(self, preserve_states: bool = True) -> str:
-        if not any(gateway.table for gateway in self._child.config.gateways.values()):
+        if not any(gateway.table for gateway in self._process_context.config.gateways.values()):
             raise CommandError(
                 SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead"
             )
@@ -584,13 +593,13 @@ class GatewayCommands(GatewayTableCommands):
         """Reset gateways to their database state, discarding manual and health-check changes."""
         now_ms = wall_ms()
         self._gateway_sets()
-        read = (
+        database_entries = (
             entry
             for group in self._gateway_definitions.gateway_sets.values()
             if group.database_table
             for entry in group.members
         )
-        for entry in (*read, *self._gateway_definitions.carriers):
+        for entry in (*database_entries, *self._gateway_definitions.carriers):
             self._set_enabled(entry, entry.enabled)
             health.set_gateway_health(self._state_table, self._state_row(entry), False, b"", now_ms)
 

@@ -76,7 +76,7 @@ class HistoryCommands(CommandGroup):
     @command
     def history(self, about: str, count: int = 50, full: bool = False) -> dict[str, Any]:
         """Show the recent events of an AoR, number, IP address, Call-ID, gateway or node."""
-        history, found = self._open_history(), []
+        history, events = self._open_history(), []
         names = self.resolve_search_term(about)
         search_key = names[0] if len(names) == 1 else about.strip().encode()
         for event in history.search(search_key, max(1, min(count, MAX_LISTED_EVENTS))):
@@ -84,32 +84,32 @@ class HistoryCommands(CommandGroup):
                 "time": _format_timestamp_ms(event.last_occurrence_ms),
                 "event": describe_history_event(history, event, search_key),
             }
-            found.append(row | _event_fields(event) if full else row)
-        since = history.oldest_event_ms()
-        answer: dict[str, Any] = {
-            "events": found,
-            "begins": _format_timestamp_ms(since) if since else None,
+            events.append(row | _event_fields(event) if full else row)
+        oldest_ms = history.oldest_event_ms()
+        result: dict[str, Any] = {
+            "events": events,
+            "begins": _format_timestamp_ms(oldest_ms) if oldest_ms else None,
         }
         if len(names) > 1:
-            answer["perhaps"] = [decode_for_json(name) for name in names]
-        return answer
+            result["perhaps"] = [decode_for_json(name) for name in names]
+        return result
 
     @command
     def phone_list(self, about: str = "", count: int = 200) -> dict[str, Any]:
         """List phones by state: "wrong password", "gone" (unreachable or unregistered), "asleep"
         (reachable by push) or "there" (online). `about` filters by part of the AoR.
         """
-        part, rows = about.strip().lower().encode(), []
+        aor_filter, rows = about.strip().lower().encode(), []
         listed_aors = set()
-        for key, payload in self._scan_records(self._child.tables.location):
+        for key, payload in self._scan_records(self._process_context.tables.location):
             if bindings := live_bindings(payload):
                 listed_aors.add(key)
-                if part in key.lower():
+                if aor_filter in key.lower():
                     rows.append(self._format_phone(key, bindings))
         rows += [
             row
             for row in self._unregistered_phones(listed_aors)
-            if part in row["phone"].lower().encode()
+            if aor_filter in row["phone"].lower().encode()
         ]
         rows.sort(key=lambda row: (PHONE_STATE_ORDER.index(row["state"]), row["phone"]))
         counts = {state: sum(row["state"] == state for row in rows) for state in PHONE_STATE_ORDER}
@@ -122,19 +122,21 @@ class HistoryCommands(CommandGroup):
         reachable by push, then unreachable.
         """
         states = [(self._binding_state(item), item) for item in bindings]
-        state, best = max(states, key=lambda item: PHONE_STATE_ORDER.index(item[0]))
-        since = int(best.extensions.get(REGISTERED_SINCE_FIELD, b"0")) or best.modified
-        source = best.received or best.contact.partition(b":")[2].rpartition(b"@")[2]
+        state, binding = max(states, key=lambda item: PHONE_STATE_ORDER.index(item[0]))
+        registered_since = (
+            int(binding.extensions.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified
+        )
+        source = binding.received or binding.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
             "phone": decode_for_json(key),
             "state": state,
-            "since": format_clock_time(since),
+            "since": format_clock_time(registered_since),
             "from": decode_for_json(source.partition(b";")[0]),
-            "agent": decode_for_json(best.user_agent),
+            "agent": decode_for_json(binding.user_agent),
         }
 
     def _binding_state(self, binding: Binding) -> str:
-        streams = self._child.stream_tables
+        streams = self._process_context.stream_tables
         address = address_from_uri_target(binding.received)
         flow = address.flow if address is not None else 0
         is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
@@ -150,16 +152,16 @@ class HistoryCommands(CommandGroup):
         `registered_aors` holds the AoRs that are currently registered. A row describes the AoR's
         most recent loss of registration or wrong password.
         """
-        history, last = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
+        history, last_event_by_aor = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
             for event in islice(
                 history.newest_events_in_category(thread), MAX_EVENTS_SCANNED_FOR_PHONES
             ):
                 if event.kind in UNREGISTRATION_EVENT_KINDS or _is_wrong_password(event):
-                    before = last.get(event.user)
-                    if before is None or before.last_occurrence_ms < event.last_occurrence_ms:
-                        last[event.user] = event
-        for aor, event in last.items():
+                    previous = last_event_by_aor.get(event.user)
+                    if previous is None or previous.last_occurrence_ms < event.last_occurrence_ms:
+                        last_event_by_aor[event.user] = event
+        for aor, event in last_event_by_aor.items():
             if aor not in registered_aors:
                 yield {
                     "phone": decode_for_json(aor),
@@ -192,7 +194,7 @@ class HistoryCommands(CommandGroup):
         return list({normalize_search_name(name): name for name in names}.values())
 
     def _registrations_matching(self, digits: str) -> Iterator[tuple[bytes, bytes]]:
-        for key, payload in self._scan_records(self._child.tables.location):
+        for key, payload in self._scan_records(self._process_context.tables.location):
             if matches_phone_number(key, digits):
                 yield key, payload
 
@@ -208,9 +210,9 @@ class HistoryCommands(CommandGroup):
 
         Raise CommandError if the history is disabled or unreadable.
         """
-        if self._child.config.control.history_hours == 0:
+        if self._process_context.config.control.history_hours == 0:
             raise CommandError(NOT_FOUND, "The history is disabled: [control] history_hours is 0")
-        path = self._child.config.node.runtime_dir / EVENT_HISTORY_FILE
+        path = self._process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
         if not path.exists():  # the server has just started for the first time
             return History.create(None, 0)
         try:
@@ -231,12 +233,12 @@ def describe_history_event(
     formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER,
 ) -> str:
     """Describe an event in one sentence, adding context from related events."""
-    since = (
+    offline_since = (
         _describe_offline_since(history, event)
         if event.rejected_by == REJECTED_NO_REGISTERED_PHONE
         else ""
     )
-    return format_event_sentence(event, search_term, formatter) + since
+    return format_event_sentence(event, search_term, formatter) + offline_since
 
 
 def _describe_offline_since(history: History, call: HistoryEvent) -> str:
@@ -245,21 +247,23 @@ def _describe_offline_since(history: History, call: HistoryEvent) -> str:
     An example is " since 14:05", which is appended to the description of the call.
     """
 
-    def when(event: HistoryEvent) -> int:
+    def occurred_ms(event: HistoryEvent) -> int:
         return event.last_occurrence_ms if event.last_occurrence_ms <= call.at_ms else event.at_ms
 
-    before = (
+    earlier_events = (
         event
         for event in islice(history.events_for_user(call.callee_aor), MAX_LISTED_EVENTS)
         if event.kind not in (EventKind.CALL, EventKind.REFUSED) and event.at_ms <= call.at_ms
     )
     # A slightly older event may have recurred after the newest one.
-    last = max(islice(before, DUPLICATE_SEARCH_DEPTH + 1), key=when, default=None)
-    if last is None:
+    last_event = max(
+        islice(earlier_events, DUPLICATE_SEARCH_DEPTH + 1), key=occurred_ms, default=None
+    )
+    if last_event is None:
         return ", and none was recently"
     return (
-        f" since {format_clock_time(when(last) // 1_000)}"
-        if last.kind in UNREGISTRATION_EVENT_KINDS
+        f" since {format_clock_time(occurred_ms(last_event) // 1_000)}"
+        if last_event.kind in UNREGISTRATION_EVENT_KINDS
         else ""
     )
 

@@ -28,10 +28,10 @@ MAX_PID_GAIN = 1e6
 class LimitCommands(CommandGroup):
     """Management commands for rate limit pipes and banned source addresses."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
-        self._pipes = child.tables.pipes
-        self._source_bans = child.tables.flood_sources
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
+        self._pipes = process_context.tables.pipes
+        self._source_bans = process_context.tables.flood_sources
 
     @command
     def rl_list(self, pipe: str = "", filter: str = "", filter_out: str = "") -> dict[str, Any]:
@@ -45,13 +45,13 @@ class LimitCommands(CommandGroup):
             if dump is None:
                 raise CommandError(NOT_FOUND, "Pipe Not Found")
             return {"Pipe": _format_pipe(dump.snapshot), "drop_rate": drop_rate}
-        chosen = [
+        selected = [
             item
             for item in pipes
             if (not filter or fnmatch.fnmatchcase(decode_for_json(item.name), filter))
             and (not filter_out or not fnmatch.fnmatchcase(decode_for_json(item.name), filter_out))
         ]
-        return {"Pipes": [_format_pipe(item) for item in chosen], "drop_rate": drop_rate}
+        return {"Pipes": [_format_pipe(item) for item in selected], "drop_rate": drop_rate}
 
     @command
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:
@@ -59,9 +59,9 @@ class LimitCommands(CommandGroup):
         dump = pipe_view.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
         if dump is None:
             raise CommandError(NOT_FOUND, "Pipe Not Found")
-        shape: dict[str, Any] = {}
+        result: dict[str, Any] = {}
         if dump.snapshot.algorithm == algorithms.ALGORITHM_SLOT_BASED_TAILDROP:
-            shape["Window"] = {
+            result["Window"] = {
                 "Buckets": [
                     {"Index": index, "Count": n} for index, n in enumerate(dump.window_slot_counts)
                 ],
@@ -73,7 +73,7 @@ class LimitCommands(CommandGroup):
             {"MachineID": node, "NodeCounter": n} for node, n in sorted(dump.counts_by_peer.items())
         ]
         return {
-            **shape,
+            **result,
             "Pipe": decode_for_json(dump.snapshot.name),
             "Algorithm": algorithms.ALGORITHM_NAMES[dump.snapshot.algorithm],
             "Counter": dump.snapshot.admitted_count,
@@ -123,7 +123,7 @@ class LimitCommands(CommandGroup):
             source = parse_source_key(ip)
         except ValueError:
             raise CommandError(INVALID_PARAMS, "Bad IP") from None
-        bans = create_ban_manager(self._child)
+        bans = create_ban_manager(self._process_context)
         if bans is None or not bans.unban(source):
             raise CommandError(NOT_FOUND, "Match not found")
         return "OK"

@@ -48,28 +48,28 @@ _URI_SCHEME_PATTERN: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 class LocationCommands(CommandGroup):
     """Management commands for the location table (registered contacts)."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
-        self._table = child.tables.location
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
+        self._table = process_context.tables.location
         self._location_editor = LocationEditor(
-            self._table, build_registrar_rules(child), HybridClock()
+            self._table, build_registrar_rules(process_context), HybridClock()
         )
 
     @command
     def ul_dump(self, brief: bool = False, index: int = 0, counter: int = 0) -> dict[str, Any]:
         """List the registered AoRs: all, or `counter` of them starting at `index`."""
         now, phones = int(time.time()), []
-        for number, (key, bindings) in enumerate(self._iter_registrations()):
-            if counter and number >= index + counter:
+        for position, (key, bindings) in enumerate(self._iter_registrations()):
+            if counter and position >= index + counter:
                 break
-            if number >= index:
+            if position >= index:
                 entry: dict[str, Any] = {"AOR": decode_for_json(key)}
                 if not brief:
                     entry["Contacts"] = [_format_contact(key, binding, now) for binding in bindings]
                 phones.append(entry)
         domain = {"name": LOCATION_TABLE_NAME, "hash_size": self._table.capacity, "AORs": phones}
-        paged = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
-        return {**paged, "Domains": [domain]}
+        paging = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
+        return {**paging, "Domains": [domain]}
 
     @runs_inline
     @command
@@ -103,13 +103,13 @@ class LocationCommands(CommandGroup):
         key, now = self._aor_key(table_name, aor), int(time.time())
         if not 0 <= expires <= bounds.MAX_EXPIRES_SECONDS - now or not 0 <= methods <= 0xFFFF_FFFF:
             raise CommandError(INVALID_PARAMS, "Invalid params: expires or methods out of range")
-        added = Binding(_contact_uri(contact), MANUAL_BINDING_CALL_ID, 1)
-        added.expires = now + expires if expires else 0
-        added.modified, added.methods, added.q = now, methods, _parse_q_value(q)
-        added.user_agent = f"sipherd ctl {VERSION}".encode()
-        added.origin = self._child.config.node.id
-        added.flags = _binding_flags(flags, cflags)
-        self._location_editor.add_binding(key, added, now, wall_ms())
+        binding = Binding(_contact_uri(contact), MANUAL_BINDING_CALL_ID, 1)
+        binding.expires = now + expires if expires else 0
+        binding.modified, binding.methods, binding.q = now, methods, _parse_q_value(q)
+        binding.user_agent = f"sipherd ctl {VERSION}".encode()
+        binding.origin = self._process_context.config.node.id
+        binding.flags = _binding_flags(flags, cflags)
+        self._location_editor.add_binding(key, binding, now, wall_ms())
         return "OK"
 
     @runs_inline
@@ -119,7 +119,7 @@ class LocationCommands(CommandGroup):
         key = self._aor_key(table_name, aor)
         if not self._location_editor.remove_aor(key, wall_ms()):
             raise CommandError(NOT_FOUND, "AOR not found")
-        self._child.log.add_to_history(_operator_removal_event(key))
+        self._process_context.log.add_to_history(_operator_removal_event(key))
         return "OK"
 
     @runs_inline
@@ -130,7 +130,7 @@ class LocationCommands(CommandGroup):
         uri = _contact_uri(contact)
         if not self._location_editor.remove_contact(key, uri, int(time.time()), wall_ms()):
             raise CommandError(NOT_FOUND, "Contact not found")
-        self._child.log.add_to_history(_operator_removal_event(key))
+        self._process_context.log.add_to_history(_operator_removal_event(key))
         return "OK"
 
     def _iter_registrations(self) -> Iterator[tuple[bytes, list[Binding]]]:
@@ -160,9 +160,11 @@ class LocationCommands(CommandGroup):
         return next((key for key in keys if self._table.read(key) is not None), keys[0])
 
     def _first_domain(self) -> str:
-        config = self._child.config
-        first = config.listen.udp[0].host
-        return next(iter(config.node.domains), f"[{first}]" if ":" in first else first)
+        config = self._process_context.config
+        first_host = config.listen.udp[0].host
+        return next(
+            iter(config.node.domains), f"[{first_host}]" if ":" in first_host else first_host
+        )
 
 
 def live_bindings(payload: bytes) -> list[Binding] | None:
@@ -185,30 +187,34 @@ def _operator_removal_event(aor: bytes) -> HistoryEvent:
 
 def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     """Format a contact as `ul_show_contact` does in OpenSIPS."""
-    left = binding.expires - now
-    shape: dict[str, Any] = {
+    remaining_s = binding.expires - now
+    fields: dict[str, Any] = {
         "Contact": decode_for_json(binding.contact),
         "ContactID": str(contact_id(key, binding.contact)),
-        "Expires": "permanent" if binding.expires == 0 else left if left > 0 else "expired",
+        "Expires": "permanent"
+        if binding.expires == 0
+        else remaining_s
+        if remaining_s > 0
+        else "expired",
         "Q": "" if binding.q < 0 else f"{binding.q / 1_000:g}",
         "Callid": decode_for_json(binding.call_id),
         "Cseq": binding.cseq,
         "User-agent": decode_for_json(binding.user_agent),
     }
     if binding.received:
-        shape["Received"] = f"sip:{decode_for_json(binding.received)}"
+        fields["Received"] = f"sip:{decode_for_json(binding.received)}"
     if binding.path:
-        shape["Path"] = decode_for_json(binding.path)
-    shape["State"] = "CS_NEW"
-    shape["Flags"] = binding.flags >> FIRST_OPERATOR_FLAG_BIT
-    shape["Cflags"] = NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
-    shape["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
-    shape["Methods"] = binding.methods
+        fields["Path"] = decode_for_json(binding.path)
+    fields["State"] = "CS_NEW"
+    fields["Flags"] = binding.flags >> FIRST_OPERATOR_FLAG_BIT
+    fields["Cflags"] = NAT_CFLAG_NAME if binding.flags & FLAG_BEHIND_NAT else ""
+    fields["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
+    fields["Methods"] = binding.methods
     if REGISTERED_SINCE_FIELD in binding.extensions:
-        shape["Since"] = time.ctime(int(binding.extensions[REGISTERED_SINCE_FIELD]))
+        fields["Since"] = time.ctime(int(binding.extensions[REGISTERED_SINCE_FIELD]))
     if binding.instance:
-        shape["SIP_instance"] = decode_for_json(binding.instance)
-    return shape
+        fields["SIP_instance"] = decode_for_json(binding.instance)
+    return fields
 
 
 def _contact_uri(contact: str) -> bytes:

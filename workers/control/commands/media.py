@@ -76,7 +76,7 @@ class MediaCommands(GatewayTableCommands):
     @command
     def rtpengine_reload(self, type: str = "") -> str:
         """Reload the `rtpengine` table, keeping calls and states (OpenSIPS' `soft` reload)."""
-        if not self._child.config.media.table:
+        if not self._process_context.config.media.table:
             raise CommandError(
                 SERVER_ERROR, "[media] table is not set: reload the configuration instead"
             )
@@ -84,19 +84,19 @@ class MediaCommands(GatewayTableCommands):
         return "OK"
 
     def _relay_sets(self) -> MediaRelaySets:
-        self._gateway_definitions.reload_if_changed(self._child.config.gateways)
+        self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
         return build_media_relay_sets(
-            self._child.config.media, self._gateway_definitions.table_data
+            self._process_context.config.media, self._gateway_definitions.table_data
         )
 
     def _format_relay(self, set_id: int, index: int, entry: GatewayEntry) -> dict[str, Any]:
         row = self._state_row(entry)
-        down = int(self._state_table.read_u32(row, IS_DOWN_FIELD))
+        is_down = int(self._state_table.read_u32(row, IS_DOWN_FIELD))
         return {
             "url": f"udp:{entry.uri}",
             "index": index,
             "weight": entry.weight,
             "disabled": int(not is_relay_enabled(set_id, entry, self._replicated_states)),
-            "down": down,
-            "recheck_ticks": down,
+            "down": is_down,
+            "recheck_ticks": is_down,
         }

@@ -16,21 +16,21 @@ class ParkingCommands(DialogCommandBase):
     @command
     def parked_list(self) -> list[dict[str, Any]]:
         """List parked calls with their slot, start time and recall time."""
-        found = []
+        calls = []
         for dialog in self._iter_dialogs():
-            parked = read_parking_state(dialog.encoded_record)
-            if parked is not None and parked.slot:
-                found.append(_format_parked_call(dialog.record(), parked))
-        return sorted(found, key=lambda item: str(item["place"]))
+            parking_state = read_parking_state(dialog.encoded_record)
+            if parking_state is not None and parking_state.slot:
+                calls.append(_format_parked_call(dialog.record(), parking_state))
+        return sorted(calls, key=lambda item: str(item["place"]))
 
 
-def _format_parked_call(call: DialogRecord, parked: ParkingState) -> dict[str, Any]:
+def _format_parked_call(call: DialogRecord, parking_state: ParkingState) -> dict[str, Any]:
     """Format a parked call for the output of `parked_list`."""
     return {
-        "place": decode_for_json(parked.slot),
+        "place": decode_for_json(parking_state.slot),
         "caller": decode_for_json(call.from_uri),
         "parked_by": decode_for_json(call.transferred_by),
         "since": call.answered_ms // 1000,
-        "until": parked.expires_at,
+        "until": parking_state.expires_at,
         "ID": call.did,
     }

@@ -30,15 +30,15 @@ MAX_LISTED_RECORDS = 10_000
 class ScriptTableCommands(CommandGroup):
     """Management commands for the policy's key-value tables, `[tables.NAME]`."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
         self._clock = HybridClock()
 
     @command
     def table_list(self, table: str = "", key: str = "") -> dict[str, Any]:
         """List the policy's shared tables, or one table's records whose keys start with `key`."""
         if not table:
-            tables = self._child.tables.script_tables
+            tables = self._process_context.tables.script_tables
             return {
                 "Tables": [
                     {
@@ -46,33 +46,33 @@ class ScriptTableCommands(CommandGroup):
                         "records": tables[name].gauge_total,
                         "capacity": table_settings.capacity,
                     }
-                    for name, table_settings in self._child.config.tables.items()
+                    for name, table_settings in self._process_context.config.tables.items()
                 ]
             }
-        found: list[dict[str, Any]] = []
+        listing: list[dict[str, Any]] = []
         records, now_ms = self._open_table(table).records, wall_ms()
         for name, body in self._scan_records(records):
-            record, own = decode_or_empty(body), name.partition(b"\0")[2]
-            value = record.value(now_ms) if own.startswith(_to_bytes(key)) else None
-            if value is not None and len(found) < MAX_LISTED_RECORDS:
-                found.append(
+            record, record_key = decode_or_empty(body), name.partition(b"\0")[2]
+            value = record.value(now_ms) if record_key.startswith(_to_bytes(key)) else None
+            if value is not None and len(listing) < MAX_LISTED_RECORDS:
+                listing.append(
                     {
-                        "key": decode_for_json(own),
+                        "key": decode_for_json(record_key),
                         **_format_value(
                             value, record.unexpired_node_values(now_ms)[-1].expires_at_ms
                         ),
                     }
                 )
-        return {"Records": found}
+        return {"Records": listing}
 
     @runs_inline
     @command
     def table_get(self, table: str, key: str) -> dict[str, Any]:
         """Show the value and remaining lifetime of a key in one of the policy's shared tables."""
-        found = self._open_table(table).get_with_expiry(_to_bytes(key))
-        if found is None:
+        entry = self._open_table(table).get_with_expiry(_to_bytes(key))
+        if entry is None:
             raise CommandError(NOT_FOUND, "Key not found")
-        return _format_value(*found)
+        return _format_value(*entry)
 
     @runs_inline
     @command
@@ -102,22 +102,24 @@ class ScriptTableCommands(CommandGroup):
         return "OK"
 
     def _open_table(self, name: str) -> ScriptTable:
-        child = self._child
-        settings = child.config.tables.get(name)
+        process_context = self._process_context
+        settings = process_context.config.tables.get(name)
         if settings is None:
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
-        counters = child.tables.process_table.counters(child.process_row)
-        writer = ScriptTableContext(child.config.node.id, self._clock, wall_ms, counters)
-        return ScriptTable(name, child.tables.script_tables[name], settings.seconds, writer)
+        counters = process_context.tables.process_table.counters(process_context.process_row)
+        writer = ScriptTableContext(process_context.config.node.id, self._clock, wall_ms, counters)
+        return ScriptTable(
+            name, process_context.tables.script_tables[name], settings.seconds, writer
+        )
 
 
 def _format_value(value: TableValue, expires_at_ms: int) -> dict[str, Any]:
-    left = (
+    lifetime = (
         {}
         if expires_at_ms == NEVER_EXPIRES
         else {"seconds": max(0, (expires_at_ms - wall_ms()) // 1_000)}
     )
-    return {"value": decode_for_json(value) if isinstance(value, bytes) else value, **left}
+    return {"value": decode_for_json(value) if isinstance(value, bytes) else value, **lifetime}
 
 
 def _to_bytes(value: str) -> bytes:

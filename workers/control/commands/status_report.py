@@ -52,8 +52,8 @@ class StatusReportCommands(CommandGroup):
     They cover the server itself, its gateways, its databases and its clusters.
     """
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        super().__init__(child)
+    def __init__(self, process_context: ChildProcessContext) -> None:
+        super().__init__(process_context)
         self._status_readers_by_group = {
             "core": self._server_status,
             "gateways": self._gateway_statuses,
@@ -100,7 +100,7 @@ class StatusReportCommands(CommandGroup):
         if group:
             return {
                 "Group": group,
-                "Identifiers": [part.name for part in self._component_statuses(group)],
+                "Identifiers": [component.name for component in self._component_statuses(group)],
             }
         return [
             self.sr_list_identifiers(status_reader)
@@ -115,7 +115,7 @@ class StatusReportCommands(CommandGroup):
         If `group` is empty, format all groups.
         """
         if group:
-            return [formatter(part) for part in self._component_statuses(group)]
+            return [formatter(component) for component in self._component_statuses(group)]
         return [
             {"Name": status_reader, "Identifiers": self._format_group(status_reader, formatter)}
             for status_reader in self._status_readers_by_group
@@ -133,44 +133,46 @@ class StatusReportCommands(CommandGroup):
         return []
 
     def _server_status(self) -> Iterator[StatusReportEntry]:
-        health = current_health(get_health_sources(self._child.tables))
-        starts = tuple(
+        health = current_health(get_health_sources(self._process_context.tables))
+        start_events = tuple(
             (row.started_at, f"{row.role} started with PID {row.pid}")
-            for row in self._child.tables.process_table.occupied_rows()
+            for row in self._process_context.tables.process_table.occupied_rows()
         )
         yield StatusReportEntry(
-            "main", SR_STATUS_BY_HEALTH_STATUS[health.status], health.reason, starts
+            "main", SR_STATUS_BY_HEALTH_STATUS[health.status], health.reason, start_events
         )
 
     def _gateway_statuses(self) -> Iterator[StatusReportEntry]:
-        for item in GatewayCommands(self._child).gateway_list()["Gateways"]:
-            state = "up" if item["up"] else f"down: {item['reason']}"
-            is_ready = item["enabled"] and item["up"]
-            details = state if item["enabled"] else "disabled by an operator"
-            changes = ((item["since"], state),) if item["since"] else ()
+        for gateway in GatewayCommands(self._process_context).gateway_list()["Gateways"]:
+            state = "up" if gateway["up"] else f"down: {gateway['reason']}"
+            is_ready = gateway["enabled"] and gateway["up"]
+            details = state if gateway["enabled"] else "disabled by an operator"
+            changes = ((gateway["since"], state),) if gateway["since"] else ()
             yield StatusReportEntry(
-                item["name"], STATUS_READY if is_ready else STATUS_NOT_READY, details, changes
+                gateway["name"], STATUS_READY if is_ready else STATUS_NOT_READY, details, changes
             )
 
     def _database_statuses(self) -> Iterator[StatusReportEntry]:
-        for number, item in enumerate(DatabaseCommands(self._child).db_status()["databases"]):
-            is_up = item["state"] == "up"
-            details = item["url"] if is_up else f"{item['url']}: {item['error']}"
+        for index, database in enumerate(
+            DatabaseCommands(self._process_context).db_status()["databases"]
+        ):
+            is_up = database["state"] == "up"
+            details = database["url"] if is_up else f"{database['url']}: {database['error']}"
             yield StatusReportEntry(
-                str(number), STATUS_READY if is_up else STATUS_NOT_READY, details
+                str(index), STATUS_READY if is_up else STATUS_NOT_READY, details
             )
 
     def _cluster_statuses(self) -> Iterator[StatusReportEntry]:
-        for item in ClusterCommands(self._child).cluster_status()["Clusters"]:
-            status = STATUS_READY if item["synced"] else STATUS_NOT_READY
-            yield StatusReportEntry(str(item["cluster_id"]), status, item["why"])
+        for cluster in ClusterCommands(self._process_context).cluster_status()["Clusters"]:
+            status = STATUS_READY if cluster["synced"] else STATUS_NOT_READY
+            yield StatusReportEntry(str(cluster["cluster_id"]), status, cluster["why"])
 
 
 def _find_component_status(entries: list[StatusReportEntry], name: str) -> StatusReportEntry:
     """Return the status entry of the component with the given name, or raise CommandError."""
-    for part in entries:
-        if part.name == name:
-            return part
+    for component in entries:
+        if component.name == name:
+            return component
     raise CommandError(NOT_FOUND, "Identifier not found")
 
 
@@ -182,6 +184,6 @@ def _format_status(entry: StatusReportEntry) -> dict[str, Any]:
 def _format_reports(entry: StatusReportEntry) -> list[dict[str, Any]]:
     """Format a component's status events for the output of `sr_list_reports`, oldest first."""
     return [
-        {"Timestamp": at, "Date": time.ctime(at), "Log": event}
-        for at, event in sorted(entry.events)
+        {"Timestamp": timestamp, "Date": time.ctime(timestamp), "Log": event}
+        for timestamp, event in sorted(entry.events)
     ]

@@ -27,8 +27,8 @@ class DatabaseCommands(CommandGroup):
     @command
     def db_status(self) -> dict[str, Any]:
         """Show each database's state, whether it is in use and up to date, and pending writes."""
-        text = self._child.tables.storage_status.read()
-        if not self._child.config.needs_storage_process or not text:
+        text = self._process_context.tables.storage_status.read()
+        if not self._process_context.config.needs_storage_process or not text:
             raise CommandError(SERVER_ERROR, "No database is in use")
         status: dict[str, Any] = orjson.loads(text)
         return status
@@ -53,7 +53,7 @@ class DatabaseCommands(CommandGroup):
         """Disable (may_use_db_flag=0) or enable (1) a database. `ignore_retries=1` retries it
         immediately.
         """
-        if set_index != 0 or not 0 <= db_url_index < len(self._child.config.storage.urls):
+        if set_index != 0 or not 0 <= db_url_index < len(self._process_context.config.storage.urls):
             raise CommandError(INVALID_PARAMS, "Invalid params: no such database")
         if may_use_db_flag not in {0, 1} or ignore_retries not in {0, 1}:
             raise CommandError(INVALID_PARAMS, "Invalid params: flags must be 0 or 1")
@@ -89,28 +89,28 @@ class DatabaseCommands(CommandGroup):
         return self._await_dialog_flush(QueryKind.RESTORE_DIALOGS)
 
     def _await_dialog_flush(self, kind: QueryKind) -> str:
-        if not self._child.config.dialog.is_stored_in_database:
+        if not self._process_context.config.dialog.is_stored_in_database:
             raise CommandError(SERVER_ERROR, "Dialogs are not stored: [dialog] db_mode is none")
         return self._await_flush(kind)
 
     def _await_flush(self, kind: QueryKind) -> str:
-        before = self.db_status()["flushes"]
+        flushes_before = self.db_status()["flushes"]
         self._send_to_storage(kind, [])
 
         def flushed() -> dict[str, Any] | None:
             status = self.db_status()
-            return status if status["flushes"] != before else None
+            return status if status["flushes"] != flushes_before else None
 
         status = self._poll_until(flushed, FLUSH_TIMEOUT_S)
         if status is None:
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
         if status["pending"] or not status["written"]:
-            left = f"{status['pending']} records not written"
-            raise CommandError(SERVER_ERROR, f"No database is available: {left}")
+            unwritten = f"{status['pending']} records not written"
+            raise CommandError(SERVER_ERROR, f"No database is available: {unwritten}")
         return "OK"
 
     def _send_to_storage(self, kind: QueryKind, fields: list[bytes | None]) -> None:
-        if not storage_mailbox(self._child).put(
+        if not storage_mailbox(self._process_context).put(
             encode_storage_query(StorageQuery(kind, 0, 0, fields))
         ):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")

@@ -37,7 +37,7 @@ class TraceCommands(CommandGroup):
         """Start a SIP trace to hep:IP:PORT, or to the status page with `page`. `filter` is
         caller=USER, callee=USER or ip=IP.
         """
-        wanted = {
+        new_trace = {
             "name": _check_length("id", id),
             "collector": _parse_collector_uri(uri),
             **_parse_filters(filter or []),
@@ -52,9 +52,9 @@ class TraceCommands(CommandGroup):
                 TRACE_COMMAND_ERROR_CODE,
                 f"The limit of {len(traces)} traces is reached: stop one with trace_stop",
             )
-        ends_at = int(time.time()) + self._child.config.trace.longest_seconds
+        ends_at = int(time.time()) + self._process_context.config.trace.longest_seconds
         self._send_to_tracer(
-            {"begin": {**wanted, "ends_at": ends_at}}, lambda: self._find_trace(id) is not None
+            {"begin": {**new_trace, "ends_at": ends_at}}, lambda: self._find_trace(id) is not None
         )
         return "OK"
 
@@ -76,14 +76,14 @@ class TraceCommands(CommandGroup):
         """
         if not mode:
             return self._list_traces(id)
-        configured = self._child.config.trace.hep
+        hep_address = self._process_context.config.trace.hep
         if mode.lower() not in {"on", "off"} or id not in {"", CONFIG_FILE_TRACE_NAME}:
             raise CommandError(
                 TRACE_COMMAND_ERROR_CODE,
                 "Bad parameter value",
                 "trace mode should be 'on' or 'off'",
             )
-        if configured is None:
+        if hep_address is None:
             raise CommandError(
                 TRACE_COMMAND_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace."
             )
@@ -94,24 +94,24 @@ class TraceCommands(CommandGroup):
         return "OK"
 
     def _list_traces(self, name: str) -> dict[str, Any]:
-        found = {trace.name: _format_trace(trace) for trace in self._traces()}
-        is_on = CONFIG_FILE_TRACE_NAME in found
-        configured = self._child.config.trace.hep
-        if configured is not None and not is_on:
-            found[CONFIG_FILE_TRACE_NAME] = _format_trace(
-                Trace(0, CONFIG_FILE_TRACE_NAME, configured)
+        traces = {trace.name: _format_trace(trace) for trace in self._traces()}
+        is_on = CONFIG_FILE_TRACE_NAME in traces
+        hep_address = self._process_context.config.trace.hep
+        if hep_address is not None and not is_on:
+            traces[CONFIG_FILE_TRACE_NAME] = _format_trace(
+                Trace(0, CONFIG_FILE_TRACE_NAME, hep_address)
             ) | {"state": "off"}
         if not name:
             state = "on" if is_on else "off"
-            return {"global": state, "trace destinations": [*found.values()]}
-        if name not in found:
+            return {"global": state, "trace destinations": [*traces.values()]}
+        if name not in traces:
             raise CommandError(
                 BAD_VALUE_ERROR_CODE, "Bad trace id value", "`trace` lists the traces."
             )
-        return {"trace destinations": [found[name]]}
+        return {"trace destinations": [traces[name]]}
 
     def _traces(self) -> list[Trace]:
-        return decode_traces(self._child.tables.traces.read())
+        return decode_traces(self._process_context.tables.traces.read())
 
     def _find_trace(self, name: str) -> Trace | None:
         return next((trace for trace in self._traces() if trace.name == name), None)
@@ -122,21 +122,21 @@ class TraceCommands(CommandGroup):
         The tracer passes the change on to the workers. `is_done` is polled to detect completion;
         CommandError is raised on timeout.
         """
-        ring = self._child.tables.traced_messages
+        ring = self._process_context.tables.traced_messages
         is_queued = ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, orjson.dumps(tracer_command))
-        signal_eventfd(self._child.wakeup_fd)
+        signal_eventfd(self._process_context.wakeup_fd)
         if not is_queued or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
             raise CommandError(TRACE_COMMAND_ERROR_CODE, "The tracer is busy: try again")
 
 
 def _format_trace(trace: Trace) -> dict[str, Any]:
     """Format a trace as OpenSIPS lists it."""
-    shown = {"name": trace.name, "type": "HEP", "uri": trace.collector}
+    fields = {"name": trace.name, "type": "HEP", "uri": trace.collector}
     if not trace.ends_at:
-        return {**shown, "state": "on"}
+        return {**fields, "state": "on"}
     filters = [{name: value} for name in TRACE_FILTER_NAMES if (value := getattr(trace, name))]
-    left = max(0, trace.ends_at - int(time.time()))
-    return {**shown, "state": "dynamic", "seconds left": left, "filters": filters}
+    remaining_s = max(0, trace.ends_at - int(time.time()))
+    return {**fields, "state": "dynamic", "seconds left": remaining_s, "filters": filters}
 
 
 def _check_length(name: str, value: str) -> str:
@@ -164,19 +164,19 @@ def _parse_collector_uri(uri: str) -> str:
 
 def _parse_filters(filters: list[str]) -> dict[str, str]:
     """Parse name=value trace filters, skipping the empty ones that the control panel sends."""
-    found: dict[str, str] = {}
-    for word in filters:
-        name, _, value = word.partition("=")
+    values: dict[str, str] = {}
+    for item in filters:
+        name, _, value = item.partition("=")
         name = name.strip().lower()
         if name not in TRACE_FILTER_NAMES:
             raise CommandError(
                 INVALID_PARAMS, f"Invalid params: filter takes {', '.join(TRACE_FILTER_NAMES)}"
             )
         if value:
-            found[name] = (
+            values[name] = (
                 _parse_ip_filter(value) if name == "ip" else _parse_party_filter(name, value)
             )
-    return found
+    return values
 
 
 def _parse_ip_filter(value: str) -> str:
