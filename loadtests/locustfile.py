@@ -87,8 +87,8 @@ class CallMix(SipUser):
     @on_phone_loop
     async def call_random_user(self, call: Callable[..., Coroutine[Any, Any, None]], *args: object):
         """Call a random other phone, if any, and finish the call even if Locust stops this user."""
-        if others := [user for user in self.users_available_as_callee if user != self.name]:
-            await asyncio.shield(call(random.choice(others), *args))
+        if callees := [user for user in self.users_available_as_callee if user != self.name]:
+            await asyncio.shield(call(random.choice(callees), *args))
 
     @task(6)
     def talk(self) -> None:
@@ -115,23 +115,23 @@ class FailoverPair(SipUser):
     wait_time = between(1, 3)
 
     def on_start(self) -> None:
-        second = getattr(self.environment.parsed_options, "sip_second", "")
-        self.other = parse_server_address(second) if second else self.server
+        second_server = getattr(self.environment.parsed_options, "sip_second", "")
+        self.other = parse_server_address(second_server) if second_server else self.server
         super().on_start()
 
     @task
     @on_phone_loop
     async def refresh_registration(self) -> None:
-        tally = TrafficCounters()
-        with self.measure_operation("REGISTER", "at either of two", tally):
+        counters = TrafficCounters()
+        with self.measure_operation("REGISTER", "at either of two", counters):
             for _ in range(MAX_REGISTER_ATTEMPTS):
-                answer = await self.phone.send_register(REGISTER_EXPIRES_S, FAILOVER_TIMEOUT_S)
-                if answer is not None and answer.status != 503:
+                response = await self.phone.send_register(REGISTER_EXPIRES_S, FAILOVER_TIMEOUT_S)
+                if response is not None and response.status != 503:
                     break
                 self.server, self.other = self.other, self.server
                 await self.change_port()
-            if answer is None or answer.status != 200:
-                tally.failures.append(f"REGISTER: {answer and answer.start_line}")
+            if response is None or response.status != 200:
+                counters.failures.append(f"REGISTER: {response and response.start_line}")
 
 
 @events.init_command_line_parser.add_listener
@@ -148,13 +148,15 @@ def _record_timeline(environment: object, **_: object) -> None:
     path = getattr(environment.parsed_options, "picture", "")
     if not path:
         return
-    timeline, began = Timeline(), time.monotonic()
+    timeline, started_at = Timeline(), time.monotonic()
 
     @environment.events.request.add_listener
-    def note(response_time: float, exception: object, **_: object) -> None:
-        timeline.record_operation(time.monotonic() - began, response_time, exception is not None)
+    def record(response_time: float, exception: object, **_: object) -> None:
+        timeline.record_operation(
+            time.monotonic() - started_at, response_time, exception is not None
+        )
 
     @environment.events.quitting.add_listener
-    def finish(**_: object) -> None:
+    def draw(**_: object) -> None:
         timeline.finish_current_second()
         draw_timeline(timeline, Path(path), f"{environment.parsed_options.num_users} telephones")

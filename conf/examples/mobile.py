@@ -37,11 +37,11 @@ async def route_to_phones(request: sipherd.Request) -> None:
     result = await request.relay(request.lookup(), timeout=RING_SECONDS)
     if (await request.follow_redirect(result)).status not in UNREACHABLE_STATUSES:
         return
-    missed = {
+    missed_event = {
         "method": request.method,
         "from": str(request.from_uri),
         "to": str(request.original_uri),
         "text": request.body.decode("utf-8", "replace"),
     }
-    stored = await request.http_post(MISSED_CALL_URL, json.dumps(missed))
+    stored = await request.http_post(MISSED_CALL_URL, json.dumps(missed_event))
     request.reply(202 if stored.ok and request.method == "MESSAGE" else 480)

@@ -64,13 +64,13 @@ async def route_call(request: sipherd.Request, account: sipherd.User | None) -> 
     if not request.is_same_domain:
         request.remove_auto_answer()
     uri = request.uri
-    calls_for_help = uri.user in EMERGENCY_NUMBERS or str(uri).startswith("urn:service:sos")
+    is_emergency = uri.user in EMERGENCY_NUMBERS or str(uri).startswith("urn:service:sos")
     phones = request.lookup()
-    if phones and not calls_for_help:
+    if phones and not is_emergency:
         await request.follow_redirect(await request.relay(phones))
     elif account is None:
         request.reply(404)  # never from one carrier to another
-    elif calls_for_help:
+    elif is_emergency:
         await request.relay_to("carriers")
     elif request.is_emergency:
         # A forwarded call that a carrier marked in To or Resource-Priority would have no limit.

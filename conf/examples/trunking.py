@@ -40,8 +40,10 @@ async def call(request: sipherd.Request) -> None:
         request.reply(484, "Address Incomplete")
         return
     name = request.source.host
-    cap = int(trunk.context_info) if trunk.context_info.isdecimal() else DEFAULT_CALL_LIMIT
-    if not request.join_profile("trunk", name, limit=cap):  # emergency calls ignore the limit
+    call_limit = int(trunk.context_info) if trunk.context_info.isdecimal() else DEFAULT_CALL_LIMIT
+    if not request.join_profile(
+        "trunk", name, limit=call_limit
+    ):  # emergency calls ignore the limit
         request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         return
     request.headers["X-Trunk"] = name

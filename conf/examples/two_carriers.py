@@ -21,8 +21,8 @@ async def route(request: sipherd.Request) -> None:
     # PSTN calls cost money, so local users must authenticate, even if they withhold their caller
     # ID.
     to_number = request.is_emergency or is_number(request.uri.user)
-    is_ours = request.is_from_us or (to_number and request.is_anonymous)
-    if is_ours and not request.gateway and not await request.authorize():
+    is_local_caller = request.is_from_us or (to_number and request.is_anonymous)
+    if is_local_caller and not request.gateway and not await request.authorize():
         return
 
     if not request.is_same_domain:

@@ -39,9 +39,9 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
     overloaded may keep failing at any rate.
     """
     deployment = start_server()
-    busy = deployment.run_load(seconds)
-    require_success(deployment, busy)
-    rate, sustained, too_high = round(busy["per_second"]), 0, 0
+    closed_loop_result = deployment.run_load(seconds)
+    require_success(deployment, closed_loop_result)
+    rate, sustained_rate, failed_rate = round(closed_loop_result["per_second"]), 0, 0
     is_sustained = True
     for _ in range(MAX_RATE_SEARCH_TRIALS):
         if not is_sustained:
@@ -59,17 +59,19 @@ def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) 
             file=sys.stderr,
             flush=True,
         )
-        sustained, too_high = (rate, too_high) if is_sustained else (sustained, rate)
-        if not sustained or not too_high:
+        sustained_rate, failed_rate = (
+            (rate, failed_rate) if is_sustained else (sustained_rate, rate)
+        )
+        if not sustained_rate or not failed_rate:
             rate = round(
                 rate * RATE_SEARCH_STEP_FACTOR if is_sustained else rate / RATE_SEARCH_STEP_FACTOR
             )
-        elif too_high > RATE_SEARCH_PRECISION_FACTOR * sustained:
-            rate = (sustained + too_high) // 2
+        elif failed_rate > RATE_SEARCH_PRECISION_FACTOR * sustained_rate:
+            rate = (sustained_rate + failed_rate) // 2
         else:
             break
     deployment.stop()
-    return sustained
+    return sustained_rate
 
 
 def measure_latency(
@@ -102,9 +104,9 @@ def start_with_full_tables(phones: int, directory: Path, cleanup: ExitStack) -> 
 
     It gets one routing prefix per phone, one established call per two phones, and a full history.
     """
-    row = replace(ALL_CASES["provider-carrier"], setup_variant="lcr", phone_count=phones)
+    case = replace(ALL_CASES["provider-carrier"], setup_variant="lcr", phone_count=phones)
     deployment = SipherdDeployment(
-        row, SharedServices(row, directory, cleanup), directory / str(phones)
+        case, SharedServices(case, directory, cleanup), directory / str(phones)
     )
     deployment.title = f"{phones:,} phones"
     _write_full_history(deployment.directory / "var" / EVENT_HISTORY_FILE, phones)
@@ -121,13 +123,13 @@ def _write_full_history(path: Path, phones: int) -> None:
     path.parent.mkdir()
     history = History.create(str(path), HISTORY_BYTES_PER_PHONE * phones)
     ring, now_ms = history.ring, time.time_ns() // 1_000_000
-    first = 0
+    first_position = 0
     for number in count():
         caller = f"{SUBSCRIBER_PREFIX}{number % phones}@{DOMAIN}".encode()
         callee = f"{E164_PREFIX}{number % phones}@{DOMAIN}".encode()
         parties = (caller, callee, b"127.0.0.1:5060", b"earlier-%d" % number)
         history.add(HistoryEvent(EventKind.CALL, now_ms, *parties, gateways=b"gw1", code=200))
-        first = first or ring.oldest_position()
-        if not ring.has_event(first):
+        first_position = first_position or ring.oldest_position()
+        if not ring.has_event(first_position):
             break
     history.close()

@@ -54,18 +54,18 @@ MINIMAL_SETTINGS: Final = {
 class SharedServices:
     """The media relay, database or web service, and the gateway, that compared servers share."""
 
-    def __init__(self, row: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:
+    def __init__(self, case: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:
         self.load_generator_port = free_port(2)
         self.gateway_address = f"127.0.0.2:{self.load_generator_port + 1}"
         self.media_relay_address = self.database = self.web_service = self.auth_settings = ""
-        if row.setup_variant in ("media", "nat"):
+        if case.setup_variant in ("media", "nat"):
             self.media_relay_address = cleanup.enter_context(Rtpengine(directory)).address
-        elif row.setup_variant == "sql":
-            self._start_database(row.phone_count, directory, cleanup)
-        elif row.setup_variant == "http":
+        elif case.setup_variant == "sql":
+            self._start_database(case.phone_count, directory, cleanup)
+        elif case.setup_variant == "http":
             self._start_web_service(cleanup)
-        elif row.setup_variant == "auth":
-            users = cleanup.enter_context(run_subscriber_database(row.phone_count))
+        elif case.setup_variant == "auth":
+            users = cleanup.enter_context(run_subscriber_database(case.phone_count))
             self.auth_settings = users.auth_settings_toml()
 
     def _start_database(self, number_count: int, directory: Path, cleanup: ExitStack) -> None:
@@ -142,17 +142,25 @@ class Deployment:
 
     def run_load(self, seconds: float, *options: object) -> dict[str, Any]:
         """Run the load generator and return its result, whether or not calls failed."""
-        node, row = self.nodes[0], self.case
-        if not row.uses_streams:
-            words = ("-K", "-u", row.phone_count, *row.generator_options, "-d", seconds, *options)
-            return run_load_generator(node, row.load_generator_mode, *words, strict=False)
+        node, case = self.nodes[0], self.case
+        if not case.uses_streams:
+            arguments = (
+                "-K",
+                "-u",
+                case.phone_count,
+                *case.generator_options,
+                "-d",
+                seconds,
+                *options,
+            )
+            return run_load_generator(node, case.load_generator_mode, *arguments, strict=False)
         try:
-            return run_stream_benchmark(node, row.load_generator_mode, seconds)
+            return run_stream_benchmark(node, case.load_generator_mode, seconds)
         except TimeoutError:
             if isinstance(node, Sipherd):
                 raise
             # Kamailio may lose a message
-            return run_stream_benchmark(node, row.load_generator_mode, seconds)
+            return run_stream_benchmark(node, case.load_generator_mode, seconds)
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that all processes of all nodes have used so far."""
@@ -176,11 +184,11 @@ class Deployment:
         text = replace_once(DEBIAN_KAMAILIO_SCRIPT.read_text(), "^children=8$", "children=2")
         text = text.replace("udp:127.0.0.1:2223", f"udp:{self.shared_services.media_relay_address}")
         defines = "#!define WITH_NAT\n#!define WITH_RTPENGINE\n" if self.case.setup_variant else ""
-        local = (
+        local_settings = (
             f'#LISTEN#\nalias="{DOMAIN}"\nauto_aliases=no\ndisable_tcp=yes\nshm_force_alloc=yes\n'
         )
         path = self.directory / "debian.cfg"
-        path.write_text(f"#!KAMAILIO\n{defines}{local}{text}")
+        path.write_text(f"#!KAMAILIO\n{defines}{local_settings}{text}")
         return path
 
 
@@ -196,7 +204,7 @@ class SipherdDeployment(Deployment):
         capacity = 2 * self.case.phone_count
         if self.case.setup_variant == "cluster":
             directories = [self.directory / f"node-{number}" for number in (1, 2)]
-            sections = [self._build_settings_toml(item) for item in directories]
+            sections = [self._build_settings_toml(directory) for directory in directories]
             nodes = [
                 *make_cluster_pair(self.directory, capacity, sections, ("dialogs", "profiles"))
             ]
@@ -213,9 +221,9 @@ class SipherdDeployment(Deployment):
             )
             node.streams_port = port
             nodes = [node]
-        for item in nodes:
-            item.root = self.source_root
-            self._write_policy_and_database(item.directory)
+        for directory in nodes:
+            directory.root = self.source_root
+            self._write_policy_and_database(directory.directory)
         return nodes
 
     def wait_until_ready(self) -> None:
@@ -225,47 +233,47 @@ class SipherdDeployment(Deployment):
 
     def _build_settings_toml(self, directory: Path) -> str:
         """Return the TOML sections that this benchmark case adds to the default test settings."""
-        row, services = self.case, self.shared_services
-        if row.setup in ("plain", "minimal"):
+        case, services = self.case, self.shared_services
+        if case.setup in ("plain", "minimal"):
             return TRANSACTION_LIMIT_TOML + MINIMAL_SETTINGS.get(
-                row.setup_variant, services.auth_settings
+                case.setup_variant, services.auth_settings
             )
         sections = (
             TRANSACTION_LIMIT_TOML + NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
         )
-        if row.setup == "lookup":
+        if case.setup == "lookup":
             return sections + {
                 "sql": f'[storage]\nurls = ["{services.database}"]\n',
                 "http": "[lookups]\nenabled = true\n",
-                "table": f"[tables.calls]\ncapacity = {2 * row.phone_count}\n",
-            }[row.setup_variant]  # fmt: skip
+                "table": f"[tables.calls]\ncapacity = {2 * case.phone_count}\n",
+            }[case.setup_variant]  # fmt: skip
         sections += f'[storage]\nurls = ["sqlite:///{directory}/sipherd.db"]\n'
-        if row.setup == "trunk":
+        if case.setup == "trunk":
             return sections + settings.trunk_settings(services.gateway_address, DIALOG_CAPACITY)
-        if row.setup_variant == "media":
+        if case.setup_variant == "media":
             sections += f'[media]\nrtpengine = ["{services.media_relay_address}"]\n'
-        if row.setup_variant == "lcr":
+        if case.setup_variant == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
-            sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * row.phone_count}\n"
-        auth = f"nonces = 2_000_000\ncache = {2 * row.phone_count}\n"
+            sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * case.phone_count}\n"
+        auth = f"nonces = 2_000_000\ncache = {2 * case.phone_count}\n"
         return sections + settings.provider_settings(
-            services.gateway_address, DIALOG_CAPACITY + row.phone_count, auth
+            services.gateway_address, DIALOG_CAPACITY + case.phone_count, auth
         )
 
     def _write_policy_and_database(self, directory: Path) -> None:
-        row, services = self.case, self.shared_services
-        if row.setup == "lookup":
+        case, services = self.case, self.shared_services
+        if case.setup == "lookup":
             policy = settings.lookup_policy(
-                row.setup_variant, services.web_service, services.gateway_address
+                case.setup_variant, services.web_service, services.gateway_address
             )
-        elif row.setup == "trunk":
+        elif case.setup == "trunk":
             policy = settings.trunk_policy()
             accounts = [(1, ip, 32, f"pbx{n}") for n, ip in enumerate(PBX_ADDRESSES)]
             _insert_rows(directory, "address (grp, ip, mask, context_info)", accounts)
-        elif row.setup == "provider":
+        elif case.setup == "provider":
             statements = {"hiding": "request.hide_topology()", "media": "request.anchor_media()"}
             policy = settings.provider_policy(
-                statements.get(row.setup_variant, ""), row.setup_variant == "lcr"
+                statements.get(case.setup_variant, ""), case.setup_variant == "lcr"
             )
             self._insert_provider_rows(directory)
         else:
@@ -310,20 +318,20 @@ class KamailioDeployment(Deployment):
     state_cleanup_wait_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds
 
     def create_nodes(self) -> list[Server]:
-        row = self.case
+        case = self.case
         nodes = [Kamailio(self.directory)]
-        if row.setup_variant == "cluster":
+        if case.setup_variant == "cluster":
             nodes.append(Kamailio(self.directory / "second"))
             nodes[1].directory.mkdir()
         for node, peer in zip(nodes, reversed(nodes), strict=True):
             node.streams_port = self._allocate_streams_port()
-            if not row.uses_streams and (
-                row.load_generator_mode != "call" or "-r" in row.generator_options
+            if not case.uses_streams and (
+                case.load_generator_mode != "call" or "-r" in case.generator_options
             ):
                 node.memory_mb = 512  # it takes a second per gigabyte to allocate
-            elif row.setup != "minimal":
+            elif case.setup != "minimal":
                 node.memory_mb = 2_560
-            node.preprocessor_defines = (row.setup_variant.upper(),) if row.setup_variant else ()
+            node.preprocessor_defines = (case.setup_variant.upper(),) if case.setup_variant else ()
             node.values = {
                 "SELF": f"{node.host}:{node.port}",
                 "PEER": f"{peer.host}:{peer.port}",
@@ -334,11 +342,11 @@ class KamailioDeployment(Deployment):
                 "DATABASE": self.shared_services.database,
                 "WEB_SERVICE": self.shared_services.web_service,
             }
-            if row.setup == "debian":
+            if case.setup == "debian":
                 node.template, node.preprocessor_defines = self._write_debian_kamailio_config(), ()
-            elif row.setup != "minimal":
+            elif case.setup != "minimal":
                 node.template = settings.SETUPS_DIR / "kamailio.cfg"
-                node.preprocessor_defines += (row.setup.upper(),)
+                node.preprocessor_defines += (case.setup.upper(),)
                 self._write_lookup_tables(node.directory)
         return [*nodes]
 

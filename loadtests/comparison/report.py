@@ -49,8 +49,8 @@ def _format_with_range(value: float, extremes: Sequence[float], format_spec: str
 
 
 def _format_table(lines: Sequence[Sequence[str]]) -> str:
-    head, *body = (f"| {' | '.join(cells)} |" for cells in lines)
-    return "\n".join([head, "|---" * len(lines[0]) + "|", *body])
+    header, *body = (f"| {' | '.join(cells)} |" for cells in lines)
+    return "\n".join([header, "|---" * len(lines[0]) + "|", *body])
 
 
 def draw_chart(results: Sequence[ComparisonResult], path: Path) -> None:

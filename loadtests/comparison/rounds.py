@@ -45,11 +45,11 @@ class CpuCostMeter:
     def run_round(self, seconds: float) -> None:
         """Run the load once; raise `LoadFailed` if the server rejects or loses operations."""
         deployment = self.deployment
-        began, before = time.monotonic(), deployment.cpu_seconds()
+        started_at, cpu_before = time.monotonic(), deployment.cpu_seconds()
         run = deployment.run_load(seconds)
-        cpu_s = deployment.cpu_seconds() - before
+        cpu_s = deployment.cpu_seconds() - cpu_before
         self._last_round_ended_at = time.monotonic()
-        self._seconds_under_load += self._last_round_ended_at - began
+        self._seconds_under_load += self._last_round_ended_at - started_at
         self._cpu_seconds_under_load += cpu_s
         if not deployment.case.uses_streams:  # that benchmark leaves out its own set-up
             require_success(deployment, run)
@@ -78,27 +78,27 @@ class CpuCostMeter:
             deferred_s = (
                 cpu_s - self._cpu_seconds_at_start - self._cpu_seconds_under_load - idle_cpu_s
             )
-            done = sum(run["done"] for run in self.load_results)
-            self.cleanup_cpu_us_per_operation = 1e6 * max(0.0, deferred_s) / done
-            self._require_cdrs(done)
+            operation_count = sum(run["done"] for run in self.load_results)
+            self.cleanup_cpu_us_per_operation = 1e6 * max(0.0, deferred_s) / operation_count
+            self._require_cdrs(operation_count)
         deployment.stop()
 
     def _sample_cpu_fraction(self) -> float:
         """Return the share of a core that the server uses during the next second."""
-        began, before = time.monotonic(), self.deployment.cpu_seconds()
+        started_at, cpu_before = time.monotonic(), self.deployment.cpu_seconds()
         time.sleep(1.0)
-        return (self.deployment.cpu_seconds() - before) / (time.monotonic() - began)
+        return (self.deployment.cpu_seconds() - cpu_before) / (time.monotonic() - started_at)
 
     def _require_cdrs(self, call_count: int) -> None:
         """Raise `LoadFailed` if the server has written fewer CDRs than it should have for its
         calls.
         """
-        row = self.deployment.case
-        if row.load_generator_mode == "call" and row.setup in ("provider", "trunk"):
-            written = self.deployment.count_cdrs() - self._cdr_count_at_start
-            if written < call_count * (1 - MAX_TIMED_OUT_OPERATION_FRACTION):
+        case = self.deployment.case
+        if case.load_generator_mode == "call" and case.setup in ("provider", "trunk"):
+            cdr_count = self.deployment.count_cdrs() - self._cdr_count_at_start
+            if cdr_count < call_count * (1 - MAX_TIMED_OUT_OPERATION_FRACTION):
                 raise LoadFailed(
-                    f"{self.deployment.title} wrote {written} CDRs for {call_count} calls"
+                    f"{self.deployment.title} wrote {cdr_count} CDRs for {call_count} calls"
                 )
 
     @property
@@ -155,8 +155,8 @@ def run_alternating_rounds(
         meter.run_round(WARMUP_S)
     if deployments[0].case.load_generator_mode == "tls memory":
         rounds, seconds = 1, 1.0  # later rounds would reuse the memory that the first has freed
-    for number in range(rounds):
-        for meter in meters if number % 2 == 0 else reversed(meters):
+    for round_number in range(rounds):
+        for meter in meters if round_number % 2 == 0 else reversed(meters):
             meter.run_round(seconds)
     for meter in meters:
         costs = " ".join(f"{cost:.0f}" for cost in meter.cpu_us_per_operation)

@@ -24,10 +24,10 @@ def serve(port: int, text: str) -> None:
                 connection = listener.accept()[0]
                 received[selector.register(connection, selectors.EVENT_READ).fd] = connection, b""
                 continue
-            connection, earlier = received.pop(key.fd)
+            connection, buffered = received.pop(key.fd)
             try:
                 data = connection.recv(65_536)
-                *requests, rest = (earlier + data).split(END_OF_HEADERS)
+                *requests, rest = (buffered + data).split(END_OF_HEADERS)
                 connection.sendall(response * len(requests))
             except ConnectionError:
                 data = rest = b""

@@ -110,19 +110,19 @@ class DatabaseProxy:
     ) -> None:
         """Forward client packets to the server, except statements that get an injected error."""
         while True:
-            number, payload = await read_mysql_packet(client)
+            sequence, payload = await read_mysql_packet(client)
             await self.wait_while_link_down()
             last_used_at[0] = asyncio.get_running_loop().time()
-            if number == 0 and payload[:1] == bytes((COM_QUERY,)):
-                for word, other in self.statement_substitutions.items():
-                    payload = payload.replace(word, other)
+            if sequence == 0 and payload[:1] == bytes((COM_QUERY,)):
+                for old_text, new_text in self.statement_substitutions.items():
+                    payload = payload.replace(old_text, new_text)
                 statement = payload[1:].decode("utf-8", "replace")
                 self.recent_statements.append(statement)
-                answer = self.find_injected_error(statement)
-                if answer is not None:
-                    client_writer.write(build_mysql_packet(1, build_mysql_error_payload(answer)))
+                error = self.find_injected_error(statement)
+                if error is not None:
+                    client_writer.write(build_mysql_packet(1, build_mysql_error_payload(error)))
                     continue
-            server_writer.write(build_mysql_packet(number, payload))
+            server_writer.write(build_mysql_packet(sequence, payload))
             await server_writer.drain()
 
     async def forward_results(
@@ -132,11 +132,11 @@ class DatabaseProxy:
         last_used_at: list[float],
     ) -> None:
         """Forward server data to the client, replacing the version in the greeting if set."""
-        number, greeting = await read_mysql_packet(server)
+        sequence, greeting = await read_mysql_packet(server)
         if self.reported_server_version:
             _, _, rest = greeting[1:].partition(b"\0")
             greeting = greeting[:1] + self.reported_server_version.encode() + b"\0" + rest
-        client_writer.write(build_mysql_packet(number, greeting))
+        client_writer.write(build_mysql_packet(sequence, greeting))
         while data := await server.read(1 << 16):
             await self.wait_while_link_down()
             last_used_at[0] = asyncio.get_running_loop().time()
@@ -145,11 +145,11 @@ class DatabaseProxy:
 
     async def close_connections(self) -> None:
         """Close all open connections."""
-        ended = dict(self.open_connections)
-        for task, client_writer in ended.items():
+        connections = dict(self.open_connections)
+        for task, client_writer in connections.items():
             task.cancel()
             client_writer.transport.abort()
-        await asyncio.gather(*ended, return_exceptions=True)
+        await asyncio.gather(*connections, return_exceptions=True)
         await asyncio.sleep(0)  # only now are the sockets closed
 
     def drop_connections(self) -> int:
@@ -219,8 +219,8 @@ def build_mysql_packet(sequence_number: int, payload: bytes) -> bytes:
 
 async def read_mysql_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Read the next MySQL packet and return its sequence number and payload."""
-    head = await reader.readexactly(MYSQL_HEADER_BYTES)
-    return head[3], await reader.readexactly(int.from_bytes(head[:3], "little"))
+    header = await reader.readexactly(MYSQL_HEADER_BYTES)
+    return header[3], await reader.readexactly(int.from_bytes(header[:3], "little"))
 
 
 def build_mysql_error_payload(error: InjectedSqlError) -> bytes:
@@ -231,13 +231,13 @@ def build_mysql_error_payload(error: InjectedSqlError) -> bytes:
 @contextmanager
 def run_proxy_in_thread(proxy: DatabaseProxy) -> Iterator[DatabaseProxy]:
     """Run the proxy in its own thread for the duration of the context."""
-    loop, ended = asyncio.new_event_loop(), asyncio.Event()
+    loop, stop_event = asyncio.new_event_loop(), asyncio.Event()
     listening = threading.Event()
 
     async def serve() -> None:
         server = await asyncio.start_server(proxy.accept, "127.0.0.1", proxy.port)
         listening.set()
-        await ended.wait()
+        await stop_event.wait()
         server.close()
         await proxy.close_connections()
 
@@ -251,5 +251,5 @@ def run_proxy_in_thread(proxy: DatabaseProxy) -> Iterator[DatabaseProxy]:
     try:
         yield proxy
     finally:
-        loop.call_soon_threadsafe(ended.set)
+        loop.call_soon_threadsafe(stop_event.set)
         thread.join()

@@ -62,9 +62,9 @@ class PostgreSql(SqlServer):
             "shared_buffers": "32MB",
             "max_connections": 60,
         }
-        words = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
+        options = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         return subprocess.Popen(
-            [postgresql_binary_path("postgres"), "-D", str(self.data_dir), *words, *self.options],
+            [postgresql_binary_path("postgres"), "-D", str(self.data_dir), *options, *self.options],
             stdout=subprocess.DEVNULL,
             stderr=log,
             cwd="/",
@@ -94,10 +94,10 @@ class PostgreSql(SqlServer):
         if signal_number == signal.SIGSTOP:
             # otherwise it could fork a backend that is missing from the list
             super().signal(signal_number)
-        others = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        for item in (pid, *map(int, others)):
+        backend_pids = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        for target_pid in (pid, *map(int, backend_pids)):
             with suppress(ProcessLookupError):
-                os.kill(item, signal_number)
+                os.kill(target_pid, signal_number)
         if signal_number == signal.SIGKILL:
             self.process.wait()
 

@@ -46,10 +46,10 @@ class RedisServer(DatabaseServerProcess):
             "save": "",
             "repl-diskless-sync-delay": 0,
         }
-        words = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
+        options = [word for name, value in settings.items() for word in (f"--{name}", str(value))]
         with (self.directory / "log").open("ab") as log:
             self.process = subprocess.Popen(
-                ["redis-server", *words, *self.options], stdout=log, stderr=log
+                ["redis-server", *options, *self.options], stdout=log, stderr=log
             )
         deadline = time.monotonic() + START_TIMEOUT_S
         while not self.is_responding():
@@ -71,10 +71,10 @@ class RedisServer(DatabaseServerProcess):
 
         return Redis(port=self.port, password=PASSWORD)
 
-    def run_admin_command(self, *words: Any) -> Any:
+    def run_admin_command(self, *arguments: Any) -> Any:
         """Run a Redis command as the administrator and return its result."""
         with self.open_admin_client() as client:
-            return client.execute_command(*words)
+            return client.execute_command(*arguments)
 
     def database_url(self, database: int = 0) -> str:
         """Return the URL of a database."""
@@ -88,11 +88,11 @@ class RedisServer(DatabaseServerProcess):
 
     def registered_cseq_by_user(self, _name: str = "") -> dict[str, int]:
         """Return the highest CSeq of each user that has a binding."""
-        found: dict[str, int] = {}
+        cseq_by_user: dict[str, int] = {}
         for user, binding in self.iter_stored_bindings():
             if not binding.flags & TOMBSTONE_FLAG:
-                found[user] = max(found.get(user, 0), binding.cseq)
-        return found
+                cseq_by_user[user] = max(cseq_by_user.get(user, 0), binding.cseq)
+        return cseq_by_user
 
     def make_proxy(self) -> RawTcpProxy:
         """Return a proxy to the server that can simulate a network cut."""

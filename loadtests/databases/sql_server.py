@@ -86,5 +86,5 @@ class SqlServer(DatabaseServerProcess):
 
     def registered_cseq_by_user(self, database: str) -> dict[str, int]:
         """Return the CSeq of each user in the location table."""
-        found = self.sql("SELECT username, cseq FROM location", database).split()
-        return dict(zip(found[::2], map(int, found[1::2]), strict=True))
+        output = self.sql("SELECT username, cseq FROM location", database).split()
+        return dict(zip(output[::2], map(int, output[1::2]), strict=True))

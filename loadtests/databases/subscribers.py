@@ -71,9 +71,9 @@ def insert_users(database: MariaDb, count: int, database_name: str = "sipherd") 
 
 def iter_users_with_ha1(count: int, prefixes: str = "ub") -> Iterator[tuple[str, str]]:
     """Yield each username with its SHA-256 HA1."""
-    for letter in prefixes:
+    for prefix in prefixes:
         for number in range(count):
-            user = f"{letter}{number}"
+            user = f"{prefix}{number}"
             yield user, sha256(f"{user}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()
 
 

@@ -57,8 +57,8 @@ PidRange = tuple[int, int]  # lowest and highest targeted PID
 def build_fault_injection_library(directory: Path) -> Path:
     """Compile the fault injection library and return its path."""
     library = directory / "failing_calls.so"
-    order = "-DCALLS=" + ",".join(call.upper() for call in ERRNO_BY_SYSCALL)
-    flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", order]
+    calls_define = "-DCALLS=" + ",".join(call.upper() for call in ERRNO_BY_SYSCALL)
+    flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", calls_define]
     subprocess.run(
         ["cc", *flags, "-o", str(library), str(FAULT_INJECTION_LIBRARY_SOURCE), "-ldl"], check=True
     )
@@ -86,11 +86,11 @@ class SyscallFaultInjector:
         invocation that fails.
         """
         self.stop()
-        number = list(ERRNO_BY_SYSCALL).index(syscall) + 1 if syscall else 0
+        syscall_number = list(ERRNO_BY_SYSCALL).index(syscall) + 1 if syscall else 0
         _SYSCALL_FAULT_STRUCT.pack_into(
             self._control_mmap,
             _PID_RANGE_STRUCT.size,
-            number,
+            syscall_number,
             first_occurrence,
             times,
             ERRNO_BY_SYSCALL.get(syscall, 0),

@@ -64,17 +64,17 @@ class SimulatedHost:
         names = [f"{node_static_address(node)} node{node}" for node in network.nodes]
         (self.disk_dir / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk_dir / "services").write_text(services)
-        boot = BOOT_SCRIPT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
-        (self.disk_dir / "boot").write_text(boot)
+        boot_script = BOOT_SCRIPT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
+        (self.disk_dir / "boot").write_text(boot_script)
 
     def start(self) -> None:
         """Boot the host and wait until its services have been started."""
-        up = self.disk_dir / "up"
-        up.unlink(missing_ok=True)
-        spaces = ["--pid", "--mount", "--uts", "--ipc", "--propagation", "private"]
+        ready_file = self.disk_dir / "up"
+        ready_file.unlink(missing_ok=True)
+        namespace_options = ["--pid", "--mount", "--uts", "--ipc", "--propagation", "private"]
         agents = PROJECT_ROOT / "conf" / "failover" / "ocf"
         script = ["bash", self.disk_dir / "boot", self.disk_dir, f"node{self.node_number}", agents]
-        command = ["unshare", "--fork", "--kill-child", *spaces, *map(str, script)]
+        command = ["unshare", "--fork", "--kill-child", *namespace_options, *map(str, script)]
         with (self.disk_dir / "console").open("ab") as console:
             self.process = subprocess.Popen(
                 self.network.command_in_namespace(self.node_number, command),
@@ -83,27 +83,27 @@ class SimulatedHost:
                 stderr=console,
             )
         deadline = time.monotonic() + 60
-        while not up.exists():
+        while not ready_file.exists():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise ServerFailed((self.disk_dir / "console").read_text()[-2_000:])
             time.sleep(0.05)
 
-    def run(self, *words: str, check: bool = False) -> str:
+    def run(self, *argv: str, check: bool = False) -> str:
         """Run a command on the host and return its output."""
         assert self.process is not None
-        spaces = ["-m", "-u", "-i", "-n", "-p"]
-        (first,) = child_pids(self.process.pid)
-        done = subprocess.run(
-            ["nsenter", "-t", str(first), *spaces, "--", *words],
+        namespace_options = ["-m", "-u", "-i", "-n", "-p"]
+        (init_pid,) = child_pids(self.process.pid)
+        result = subprocess.run(
+            ["nsenter", "-t", str(init_pid), *namespace_options, "--", *argv],
             capture_output=True,
             text=True,
             check=False,
         )
-        if check and done.returncode:
+        if check and result.returncode:
             raise ServerFailed(
-                f"node{self.node_number}: {' '.join(words)}: {done.stderr or done.stdout}"
+                f"node{self.node_number}: {' '.join(argv)}: {result.stderr or result.stdout}"
             )
-        return done.stdout
+        return result.stdout
 
     def cut_power(self) -> None:
         """Simulate a power failure: take the link down and kill all processes."""

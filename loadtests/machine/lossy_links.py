@@ -143,9 +143,9 @@ class LossyNodeLinks(NamespaceNetwork):
         if self._random.random() < quality.loss_fraction:
             self.dropped_packets += 1
         elif quality.delay_ms:
-            due = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000
+            due_at = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000
             heapq.heappush(
-                self._delayed_packets, (due, next(self._packet_sequence), direction[1], packet)
+                self._delayed_packets, (due_at, next(self._packet_sequence), direction[1], packet)
             )
         else:
             self._deliver(direction[1], packet)

@@ -87,9 +87,9 @@ class NamespaceNetwork:
             with suppress(subprocess.CalledProcessError, FileNotFoundError):
                 run_ip_command("netns", "del", self.namespace_name(namespace))
 
-    def run_ip_command(self, namespace: int | str, *words: str) -> None:
+    def run_ip_command(self, namespace: int | str, *arguments: str) -> None:
         """Run `ip` in a namespace."""
-        run_ip_command("-n", self.namespace_name(namespace), *words)
+        run_ip_command("-n", self.namespace_name(namespace), *arguments)
 
     def command_in_namespace(self, namespace: int | str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` in a namespace."""
@@ -109,18 +109,18 @@ class NamespaceNetwork:
     @contextmanager
     def in_namespace(self, namespace: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
-        with Path("/proc/thread-self/ns/net").open("rb") as before:
+        with Path("/proc/thread-self/ns/net").open("rb") as original:
             with (NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as target:
                 enter_namespace(target.fileno())
             try:
                 yield
             finally:
-                enter_namespace(before.fileno())
+                enter_namespace(original.fileno())
 
 
-def run_ip_command(*words: str) -> None:
+def run_ip_command(*arguments: str) -> None:
     """Run the iproute2 `ip` command."""
-    subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
+    subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True)
 
 
 def enter_namespace(descriptor: int) -> None:

@@ -26,18 +26,18 @@ def child_pids(pid: int) -> list[int]:
         text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return []
-    found = [int(word) for word in text.split()]
-    return [child for child in found if (stat := _read_proc_stat(child)) and stat[0] not in "ZX"]
+    pids = [int(word) for word in text.split()]
+    return [child for child in pids if (stat := _read_proc_stat(child)) and stat[0] not in "ZX"]
 
 
 def process_tree_pids(pid: int) -> list[int]:
     """Return `pid` and all its live descendants."""
     if not (stat := _read_proc_stat(pid)) or stat[0] in "ZX":
         return []
-    found = [pid]
-    for member in found:
-        found.extend(child_pids(member))
-    return found
+    pids = [pid]
+    for member in pids:
+        pids.extend(child_pids(member))
+    return pids
 
 
 def tree_cpu_seconds(pid: int) -> float:
@@ -67,12 +67,12 @@ def process_title(pid: int) -> str:
 
 def child_pids_by_role(supervisor: int) -> dict[str, list[int]]:
     """Return the PIDs of a supervisor's children by role, ignoring worker numbers."""
-    found: dict[str, list[int]] = defaultdict(list)
+    pids_by_role: dict[str, list[int]] = defaultdict(list)
     for pid in child_pids(supervisor):
         name = process_title(pid).partition("sipherd: ")[2]
         if name and name != "supervisor":  # otherwise just forked, with no title yet
-            found[name.rstrip(" 0123456789")].append(pid)
-    return found
+            pids_by_role[name.rstrip(" 0123456789")].append(pid)
+    return pids_by_role
 
 
 def _read_proc_kilobytes(pid: int, file: str, name: str) -> int:

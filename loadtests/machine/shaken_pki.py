@@ -38,8 +38,8 @@ class CertificateWithKey:
 
     @property
     def key_pem(self) -> bytes:
-        form = PrivateFormat.TraditionalOpenSSL
-        return self.key.private_bytes(Encoding.PEM, form, NoEncryption())
+        key_format = PrivateFormat.TraditionalOpenSSL
+        return self.key.private_bytes(Encoding.PEM, key_format, NoEncryption())
 
     def sign_identity_header(
         self, url: str, claims: dict[str, Any], ppt: str = "shaken", **header: Any
@@ -121,15 +121,17 @@ def build_revocation_list(
     encoding: Encoding = Encoding.PEM,
 ) -> bytes:
     """Return a CRL; an entry names its certificate's issuer only if that changes (RFC 5280)."""
-    now, current = datetime.now(UTC), issuer.certificate.subject
+    now, current_issuer = datetime.now(UTC), issuer.certificate.subject
     builder = x509.CertificateRevocationListBuilder(
-        current, now - timedelta(days=9), now + timedelta(days=days)
+        current_issuer, now - timedelta(days=9), now + timedelta(days=days)
     )
-    for party in revoked:
-        entry = x509.RevokedCertificateBuilder(party.certificate.serial_number, now)
-        if party.certificate.issuer != current:
-            current = party.certificate.issuer
-            entry = entry.add_extension(x509.CertificateIssuer([x509.DirectoryName(current)]), True)
+    for holder in revoked:
+        entry = x509.RevokedCertificateBuilder(holder.certificate.serial_number, now)
+        if holder.certificate.issuer != current_issuer:
+            current_issuer = holder.certificate.issuer
+            entry = entry.add_extension(
+                x509.CertificateIssuer([x509.DirectoryName(current_issuer)]), True
+            )
         builder = builder.add_revoked_certificate(entry.build())
     return builder.sign(issuer.key, hashes.SHA256()).public_bytes(encoding)
 
@@ -140,11 +142,11 @@ class _RepositoryHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.server.requests.append((self.headers["Host"], self.path))
         self.server.is_responding.wait(30)
-        found = self.server.files.get(self.path)
-        body = found if isinstance(found, bytes) else b""
-        self.send_response(404 if found is None else 302 if isinstance(found, str) else 200)
-        if isinstance(found, str):
-            self.send_header("Location", found)
+        content = self.server.files.get(self.path)
+        body = content if isinstance(content, bytes) else b""
+        self.send_response(404 if content is None else 302 if isinstance(content, str) else 200)
+        if isinstance(content, str):
+            self.send_header("Location", content)
         self.send_header("Content-Type", "text/html")  # real repositories also get this wrong
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -32,20 +32,20 @@ def small_disk(directory: Path, mebibytes: int) -> Iterator[None]:
 
 def fill_disk(directory: Path) -> int:
     """Fill the file system completely and return the number of bytes allocated."""
-    taken = 0
+    allocated = 0
     descriptor = os.open(directory / FILLER_FILE_NAME, os.O_CREAT | os.O_WRONLY)
     try:
         for size in FILL_CHUNK_BYTES:
             try:
                 while True:
-                    os.posix_fallocate(descriptor, taken, size)
-                    taken += size
+                    os.posix_fallocate(descriptor, allocated, size)
+                    allocated += size
             except OSError as error:
                 if error.errno != errno.ENOSPC:
                     raise
     finally:
         os.close(descriptor)
-    return taken
+    return allocated
 
 
 def free_disk_space(directory: Path) -> None:

@@ -156,10 +156,10 @@ class ApiEffectsScenario:
     def _expect_on_all_nodes(
         self, expected: object, probe: Callable[..., object], *values: str
     ) -> None:
-        started = time.monotonic()
+        started_at = time.monotonic()
         first, *peers = self.nodes
-        found = probe(first, *values)
-        assert found == expected, (probe.__name__, values, found, expected)
+        result = probe(first, *values)
+        assert result == expected, (probe.__name__, values, result, expected)
         for peer in peers:
             has_effect = lambda: probe(peer, *values) == expected  # noqa: B023, E731
             assert wait_until(has_effect, WAIT_TIMEOUT_S, 0.25), (
@@ -168,7 +168,7 @@ class ApiEffectsScenario:
                 values,
                 expected,
             )
-            self.propagation_delays_s.append(time.monotonic() - started)
+            self.propagation_delays_s.append(time.monotonic() - started_at)
 
     def _can_register(self, node: Address, aor: str, password: str) -> bool:
         status = self._register(node, aor, password)

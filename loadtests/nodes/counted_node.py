@@ -86,26 +86,28 @@ class NodeBenchmark(WorkerBenchmark):
         self.cdr_file = directory / "cdr.jsonl"
         config = load_config(self._write_config(directory, has_media=operation == "media"))
         prepare_runtime_dir(config.node.runtime_dir)
-        levels = SharedLogLevels("warning")
-        log = Log(LoggerSettings("counted", 0, False), levels, lambda line: bool(os.write(2, line)))
+        log_levels = SharedLogLevels("warning")
+        log = Log(
+            LoggerSettings("counted", 0, False), log_levels, lambda line: bool(os.write(2, line))
+        )
         tables = open_shared_tables(config, log)
         if tables.dialogs is not None:  # or the fake clocks would count as a step of the real one
             SteadyClock(tables.dialogs).start(counted_worker.WALL_MS, 0)
-        bell = os.eventfd(0, os.EFD_NONBLOCK)
-        shared = {
+        wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
+        common_fields = {
             **dict.fromkeys(("stream_tables", "clusterer_mailbox")),
             "lookups_mailbox": self.lookups,
-            **dict.fromkeys(("stop_fd", "supervisor_liveness_fd", "wakeup_fd"), bell),
+            **dict.fromkeys(("stop_fd", "supervisor_liveness_fd", "wakeup_fd"), wakeup_fd),
             "config": config,
             "tables": tables,
             "log": log,
-            "log_levels": levels,
+            "log_levels": log_levels,
             "index": 0,
             "is_first_process_of_role": True,
             "listener_ids_by_draining_worker": {},
             "predecessor_last_heartbeat_at": 1.0,
-            "inbox_eventfds": [bell] * len(tables.inboxes),
-            "change_reader_eventfds": [bell] * MAX_RING_READERS,
+            "inbox_eventfds": [wakeup_fd] * len(tables.inboxes),
+            "change_reader_eventfds": [wakeup_fd] * MAX_RING_READERS,
             "sockets": [[self.server.fileno()]],
             "next_worker_sockets": [[]],
             "listeners": [Address.parse(b"127.0.0.1", self.server.getsockname()[1])],
@@ -114,11 +116,11 @@ class NodeBenchmark(WorkerBenchmark):
             "policy_bytecode": compile_script(config.routing.script),
         }
         self.child = ChildProcessContext(
-            lambda: None, process_row=WORKER_PROCESS_TABLE_INDEX, **shared
+            lambda: None, process_row=WORKER_PROCESS_TABLE_INDEX, **common_fields
         )
         self.udp = process.UdpWorker(self.child)
         timekeeper = ChildProcessContext(
-            lambda: None, process_row=TIMEKEEPER_PROCESS_TABLE_INDEX, **shared
+            lambda: None, process_row=TIMEKEEPER_PROCESS_TABLE_INDEX, **common_fields
         )
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
@@ -170,14 +172,14 @@ class NodeBenchmark(WorkerBenchmark):
             return
         users = [f"{SUBSCRIBER_PREFIX}{i}" for i in range(self.batch_size)]
         challenges = self.exchange_datagrams([self._register(u, 1) for u in users], self.callee)[1]
-        proved = []
+        authenticated = []
         for challenge in challenges:
             user = re.findall(r"c17f3-([^@]+)", challenge)[0]
             line = credentials(
                 parse(challenge.encode()), "REGISTER", "sip:example.com", user, PASSWORD
             )
-            proved.append(self._register(user, 2, line + "\r\n"))
-        self.exchange_datagrams(proved, self.callee)
+            authenticated.append(self._register(user, 2, line + "\r\n"))
+        self.exchange_datagrams(authenticated, self.callee)
 
     def _register(self, user: str, cseq: int, authorization: str = "") -> str:
         contact = (
@@ -196,21 +198,21 @@ class NodeBenchmark(WorkerBenchmark):
         receives.
         """
         invites = [self._build_invite(f"{batch_number}.{i}", 1) for i in range(self.batch_size)]
-        challenges, arrived = self.exchange_datagrams(invites, self.phone)
+        challenges, received = self.exchange_datagrams(invites, self.phone)
         if self.kind.setup != "provider":
-            return arrived
-        again = []
+            return received
+        retries = []
         for challenge in challenges:
             call = re.findall("c17f3-([^@]+)", challenge)[0]
             uri, user = self._request_uri_and_caller(call)
             to = counted_worker.header_value(challenge, "To")
             ack = self.build_request("ACK", uri, call, to, user=user)
             line = credentials(parse(challenge.encode()), "INVITE", uri, user, PASSWORD)
-            again += [
+            retries += [
                 ack.replace("z9hG4bKA", "z9hG4bKI"),
                 self._build_invite(call, 2, line + "\r\n"),
             ]
-        return self.exchange_datagrams(again, self.phone)[1]
+        return self.exchange_datagrams(retries, self.phone)[1]
 
     def _request_uri_and_caller(self, call: str) -> tuple[str, str]:
         """Return the Request-URI and the caller's user name for a call.
@@ -271,15 +273,15 @@ class NodeBenchmark(WorkerBenchmark):
         """Act as rtpengine and respond "ok" to the worker's pending commands; return True if there
         were any.
         """
-        answered = False
+        has_responded = False
         while select.select([self.relay], [], [], 0)[0]:
             datagram, sender = self.relay.recvfrom(65_535)
             cookie, _, command = datagram.partition(b" ")
             sdp = bencode_loads(command).get(b"sdp", b"").replace(b"127.0.0.1", b"127.0.0.9")
             response = {"result": "ok", "sdp": sdp} if sdp else {"result": "ok"}
             self.relay.sendto(cookie + b" " + bencode_dumps(response), sender)
-            answered = True
-        return answered
+            has_responded = True
+        return has_responded
 
     def advance_clocks(self, seconds: float) -> None:
         """Advance the simulated clocks. After a long step, also run the timers of the worker and of
@@ -293,14 +295,14 @@ class NodeBenchmark(WorkerBenchmark):
         super().expire_calls()
         if not self.child.config.dialog.enabled:
             return
-        before = self._count_cdrs()
+        cdrs_before = self._count_cdrs()
         self._run_timekeeper()
         if not self.loop.inbox.is_empty:  # the worker is asked to delete the media sessions first
             self.run_profiled_loop_iteration()
             self.advance_clocks(counted_worker.TRANSACTION_EXPIRY_WAIT_S)
             self._run_timekeeper()
-        if (written := self._count_cdrs() - before) != self.batch_size:
-            raise SystemExit(f"{written} CDRs were written for {self.batch_size} calls")
+        if (new_cdrs := self._count_cdrs() - cdrs_before) != self.batch_size:
+            raise SystemExit(f"{new_cdrs} CDRs were written for {self.batch_size} calls")
 
     def _run_timekeeper(self) -> None:
         wall_ms = event_loop.time.time_ns() // 1_000_000  # type: ignore[attr-defined]

@@ -107,11 +107,11 @@ class StreamBenchmark(WorkerBenchmark):
             shards=self.loop.dispatcher.shard_table,
             process_table=SimpleNamespace(counters=lambda slot: counters),
         )
-        child: Any = SimpleNamespace(
+        process_context: Any = SimpleNamespace(
             tables=tables, process_row=0, inbox_eventfds=[self.loop.wake_fd]
         )
-        silent: Any = SimpleNamespace(debug=lambda *_, **__: None)
-        bounds = StreamLimits(
+        null_log: Any = SimpleNamespace(debug=lambda *_, **__: None)
+        limits = StreamLimits(
             UNREACHABLY_HIGH_CAPACITY,
             UNREACHABLY_HIGH_CAPACITY,
             UNREACHABLY_HIGH_CAPACITY,
@@ -124,12 +124,12 @@ class StreamBenchmark(WorkerBenchmark):
         return event_loop.StreamLoop(
             flows,
             self.mailbox,
-            WorkerDispatcher(child),
+            WorkerDispatcher(process_context),
             (self.listener,),
-            ConnectionAdmission(bounds),
+            ConnectionAdmission(limits),
             ConnectionHandshaker(StreamSettings(), certificates),
             counters,
-            silent,
+            null_log,
         )
 
     def advance_clocks(self, seconds: float) -> None:
@@ -154,11 +154,11 @@ class StreamBenchmark(WorkerBenchmark):
 
         class Telephone(StreamPhone):
             def connect(self) -> None:
-                plain = socket.create_connection(("127.0.0.1", self.port))
-                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                sock = plain
+                tcp_socket = socket.create_connection(("127.0.0.1", self.port))
+                tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock = tcp_socket
                 if self.tls_context is not None:
-                    sock = self.tls_context.wrap_socket(plain, do_handshake_on_connect=False)
+                    sock = self.tls_context.wrap_socket(tcp_socket, do_handshake_on_connect=False)
                     sock.setblocking(False)
                     while True:
                         try:
@@ -214,8 +214,8 @@ def count_instructions(operation: str, batch_size: int, batch_count: int) -> Non
     transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
         if transport not in ("tcp", "tls"):
-            operation, _, fewer = operation.partition("@")
-            parts = batch_size // int(fewer or batch_size)
+            operation, _, batch_suffix = operation.partition("@")
+            parts = batch_size // int(batch_suffix or batch_size)
             kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
             benchmark = kind(Path(name), operation, batch_size // parts)
             counted_worker.run_batches(

@@ -76,8 +76,8 @@ class ValgrindCounter:
             -1, 4_096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC
         )
         self._executable_memory.write(bytes.fromhex(self._CLIENT_REQUEST_MACHINE_CODE))
-        at = ctypes.addressof(ctypes.c_char.from_buffer(self._executable_memory))
-        self._client_request_function = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(at)
+        address = ctypes.addressof(ctypes.c_char.from_buffer(self._executable_memory))
+        self._client_request_function = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(address)
         self._profile_dump_name = ctypes.create_string_buffer(b"")  # dump name
         requests = (
             self.TOGGLE_COLLECT_REQUEST,
@@ -86,9 +86,12 @@ class ValgrindCounter:
             self.STOP_INSTRUMENTATION_REQUEST,
         )
         # Built in advance, because everything after the call that starts counting is counted.
-        self._request_arguments = {item: self._build_request_arguments(item) for item in requests}
+        self._request_arguments = {
+            request: self._build_request_arguments(request) for request in requests
+        }
         self._argument_addresses = {
-            item: ctypes.addressof(words) for item, words in self._request_arguments.items()
+            request: ctypes.addressof(arguments)
+            for request, arguments in self._request_arguments.items()
         }
 
     def _build_request_arguments(self, request: int) -> ctypes.Array[ctypes.c_long]:
@@ -142,10 +145,10 @@ class WorkerBenchmark:
             users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
             policy_kit.enable_authentication(worker, users, Config(), directory)
         ring, inbox = ChangeRing.create(), Inbox.create()
-        wake = os.eventfd(0, os.EFD_NONBLOCK)
+        wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
         worker.location.enable_change_log(ring, LOCATION)
         shards = ShardTable.create(None, 1)
-        dispatch = CallDispatcher(0, shards, [inbox], [wake], worker.worker.counters)
+        dispatch = CallDispatcher(0, shards, [inbox], [wake_fd], worker.worker.counters)
         sockets = [DatagramSocket(self.server.fileno(), 0)]
         readers = ChangeRingReaderWaker(ring, [])
         loop = event_loop.WorkerEventLoop(
@@ -153,7 +156,7 @@ class WorkerBenchmark:
             sockets,
             dispatch,
             inbox,
-            wake,
+            wake_fd,
             readers,
             StubDnsResolver(),
             loop_io.Poller(select.epoll()),
@@ -164,12 +167,12 @@ class WorkerBenchmark:
     def advance_clocks(self, seconds: float) -> None:
         """Advance the worker's fake clocks, which cost about as much to read as real ones."""
         self.now += seconds
-        read = {
+        clock_values = {
             "monotonic": self.now,
             "time_ns": WALL_MS * 1_000_000 + int(self.now * 1e9),
             "thread_time": 0.0,
         }
-        clock = {name: itertools.repeat(value).__next__ for name, value in read.items()}
+        clock = {name: itertools.repeat(value).__next__ for name, value in clock_values.items()}
         event_loop.time = loop_io.time = type("Clock", (), clock)  # type: ignore[attr-defined]
         if seconds > 1:
             self.valgrind_counter.send_client_request(ValgrindCounter.TOGGLE_COLLECT_REQUEST)
@@ -225,11 +228,11 @@ class WorkerBenchmark:
     def send_options_batch(self, batch_number: int) -> list[str]:
         """Send a batch of OPTIONS keepalives and return the responses."""
         uri, to = f"sip:{self.server_hostport}", "<sip:ping@example.com>"
-        sent = [
+        requests = [
             self.build_request("OPTIONS", uri, f"{batch_number}.{i}", to)
             for i in range(self.batch_size)
         ]
-        return self.exchange_datagrams(sent, self.phone)[0]
+        return self.exchange_datagrams(requests, self.phone)[0]
 
     def send_register_batch(
         self,
@@ -239,7 +242,7 @@ class WorkerBenchmark:
         call_id_prefix: str = "r",
     ) -> list[str]:
         """Send a batch of REGISTERs that refresh the previous batch; return the responses."""
-        sent = [
+        requests = [
             self.build_request(
                 *(
                     "REGISTER",
@@ -256,7 +259,7 @@ class WorkerBenchmark:
             )
             for i in range(self.batch_size)
         ]
-        return self.exchange_datagrams(sent, self.phone)[0]
+        return self.exchange_datagrams(requests, self.phone)[0]
 
     def register_in_vendor_format(
         self, vendor: str, cseq: int, authorization: Callable[[int], str] = lambda i: ""
@@ -264,9 +267,9 @@ class WorkerBenchmark:
         """Send a batch of REGISTERs from behind NAT in one vendor's format; return the
         responses.
         """
-        sent = []
+        requests = []
         for i in range(self.batch_size):
-            known = {
+            substitutions = {
                 "USER": f"u{i}",
                 "DOMAIN": "example.com",
                 "HOME": PRIVATE_ADDRESS,
@@ -276,10 +279,10 @@ class WorkerBenchmark:
                 "BRANCH": f"z9hG4bK{i}.{cseq}",
             }
             text = REGISTER_TEMPLATE_BY_VENDOR[vendor].replace("@AUTH@\r\n", authorization(i))
-            for name, value in known.items():
+            for name, value in substitutions.items():
                 text = text.replace(f"@{name}@", value)
-            sent.append(text)
-        return self.exchange_datagrams(sent, self.phone)[0]
+            requests.append(text)
+        return self.exchange_datagrams(requests, self.phone)[0]
 
     def prepare_calls(self) -> None:
         """Register the phones that are called."""
@@ -308,23 +311,25 @@ class WorkerBenchmark:
     def run_call_batch(self, batch_number: int) -> list[str]:
         """Run a batch of complete calls, then advance time until all their state has expired."""
         contact = f";tag=uas\r\nContact: <sip:uas@{self.callee_hostport}>"
-        rung = [
-            _build_response(invite, status, contact, body)
-            for invite in self.send_invites(batch_number)
+        responses = [
+            _build_response(message, status, contact, body)
+            for message in self.send_invites(batch_number)
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
-        taken = [
-            invite
-            for invite in self.exchange_datagrams(rung, self.callee)[0]
-            if " 200 OK" in invite
+        answers = [
+            message
+            for message in self.exchange_datagrams(responses, self.callee)[0]
+            if " 200 OK" in message
         ]
         for method in ("ACK", "BYE"):
-            later = [self._build_in_dialog_request(invite, method) for invite in taken]
-            arrived = self.exchange_datagrams(later, self.phone)[1]
-        confirmed = [_build_response(invite, "200 OK") for invite in arrived]
-        ended = self.exchange_datagrams(confirmed, self.callee)[0]
+            in_dialog_requests = [
+                self._build_in_dialog_request(message, method) for message in answers
+            ]
+            received = self.exchange_datagrams(in_dialog_requests, self.phone)[1]
+        bye_oks = [_build_response(message, "200 OK") for message in received]
+        bye_responses = self.exchange_datagrams(bye_oks, self.callee)[0]
         self.expire_calls()
-        return ended
+        return bye_responses
 
     def expire_calls(self) -> None:
         """Advance time until the state of all ended calls has expired."""
@@ -363,12 +368,12 @@ def open_socket(host: str) -> socket.socket:
 
 
 def _read_pending_datagrams(sock: socket.socket) -> list[str]:
-    found = []
+    datagrams = []
     while True:
         try:
-            found.append(sock.recv(65_535, socket.MSG_DONTWAIT).decode())
+            datagrams.append(sock.recv(65_535, socket.MSG_DONTWAIT).decode())
         except BlockingIOError:
-            return found
+            return datagrams
 
 
 def header_value(message: str, name: str) -> str:
@@ -426,10 +431,10 @@ def run_batches(
                 batch_number + 2,
                 call_id_prefix=f"{batch_number}" if operation == "restarted" else "r",
             )
-        done = sum(text.startswith("SIP/2.0 200") for text in completed)
-        if done != benchmark.batch_size:
+        success_count = sum(text.startswith("SIP/2.0 200") for text in completed)
+        if success_count != benchmark.batch_size:
             raise SystemExit(
-                f"{operation}: {done} of {benchmark.batch_size} came to their right end"
+                f"{operation}: {success_count} of {benchmark.batch_size} came to their right end"
             )
     benchmark.valgrind_counter.send_client_request(ValgrindCounter.DUMP_STATS_REQUEST)
     benchmark.valgrind_counter.send_client_request(ValgrindCounter.STOP_INSTRUMENTATION_REQUEST)

@@ -82,7 +82,7 @@ class FaultInjectionNode(Sipherd):
         secret = self.directory / "cluster.key"
         secret.write_text(keys[self.node_number][1])
         secret.chmod(0o600)
-        others = [number for number in keys if number != self.node_number]
+        peer_ids = [number for number in keys if number != self.node_number]
         settings = SETTINGS.format(
             id=self.node_number,
             domain=DOMAIN,
@@ -90,8 +90,8 @@ class FaultInjectionNode(Sipherd):
             capacity=capacity,
             link=link_address(self.node_number),
             port=CLUSTER_PORT,
-            peers=", ".join(f'{n} = "tcp://{link_address(n)}:{CLUSTER_PORT}"' for n in others),
-            keys=", ".join(f'{n} = "{keys[n][0]}"' for n in others),
+            peers=", ".join(f'{n} = "tcp://{link_address(n)}:{CLUSTER_PORT}"' for n in peer_ids),
+            keys=", ".join(f'{n} = "{keys[n][0]}"' for n in peer_ids),
             seed=str(self.node_number == 1).lower(),
             more=extra_settings,
         )
@@ -133,13 +133,13 @@ class FaultInjectionNode(Sipherd):
 
         For a user with several contacts, the value is the negated number of contacts.
         """
-        found = {}
+        cseq_by_user = {}
         for domain in (self.try_control_command("ul_dump") or {}).get("Domains", []):
             for row in domain["AORs"]:
                 contacts = row["Contacts"]
                 cseq = contacts[0]["Cseq"] if len(contacts) == 1 else -len(contacts)
-                found[row["AOR"].partition("@")[0]] = cseq
-        return found
+                cseq_by_user[row["AOR"].partition("@")[0]] = cseq
+        return cseq_by_user
 
     # -- faults ------------------------------------------------------------------------------------
 
@@ -152,11 +152,11 @@ class FaultInjectionNode(Sipherd):
 
     def pids_by_role(self) -> dict[str, list[int]]:
         """Return the node's PIDs by role, including the supervisor."""
-        found = {"supervisor": [self.pid]}
+        pids = {"supervisor": [self.pid]}
         for pid in processes.child_pids(self.pid):
             kind = processes.process_title(pid).partition("sipherd: ")[2].rstrip(" 0123456789")
-            found.setdefault(kind.partition(" (")[0], []).append(pid)
-        return found
+            pids.setdefault(kind.partition(" (")[0], []).append(pid)
+        return pids
 
     def delete_tables(self) -> None:
         """Delete the node's tables. The node must be stopped."""
@@ -171,8 +171,8 @@ def make_nodes(
     clock_shift_library = build_clock_shift_library(directory)
     keys = {}
     for number in links.nodes:
-        public, secret = zmq.curve_keypair()
-        keys[number] = (public.decode(), secret.decode())
+        public_key, secret_key = zmq.curve_keypair()
+        keys[number] = (public_key.decode(), secret_key.decode())
     nodes = [
         FaultInjectionNode(links, directory / f"node-{n}", n, clock_shift_library)
         for n in links.nodes
@@ -186,8 +186,10 @@ def are_nodes_in_sync(nodes: list[FaultInjectionNode]) -> bool:
     """Return True if all nodes report that they are synced and have the same checksum over their
     replicated data.
     """
-    found = [node.cluster_status() for node in nodes]
-    return all(item.get("synced") for item in found) and len({s["digest"] for s in found}) == 1
+    statuses = [node.cluster_status() for node in nodes]
+    return (
+        all(item.get("synced") for item in statuses) and len({s["digest"] for s in statuses}) == 1
+    )
 
 
 def wait_for_convergence(nodes: list[FaultInjectionNode], timeout_s: float = 30.0) -> None:

@@ -82,8 +82,8 @@ def flap_first_node_links(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Repeatedly partition and reconnect node 1."""
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         partition_first_node(links, nodes, 1.0)
         time.sleep(0.6)
 
@@ -119,17 +119,17 @@ def make_repeated_kill_fault(process_role: str) -> FaultInjectionFunction:
     """Return a fault that repeatedly kills processes of one role on each node, on lossy links."""
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
-        chance = random.Random(process_role)
+        rng = random.Random(process_role)
         links.set_quality_of_all_links(LinkQuality(0.05))
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
             for node in nodes:
                 pids = node.pids_by_role().get(process_role, [])
                 assert pids or node.process is None, (
                     f"node {node.node_number} has no {process_role}"
                 )
                 with suppress(ProcessLookupError):
-                    os.kill(chance.choice(pids), signal.SIGKILL)
+                    os.kill(rng.choice(pids), signal.SIGKILL)
                 time.sleep(KILL_INTERVAL_S)
         links.set_quality_of_all_links(PERFECT_LINK_QUALITY)
 
@@ -195,16 +195,16 @@ def inject_mixed_faults(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Inject a random mix of packet loss, link cuts, kills and frozen nodes."""
-    chance = random.Random(int(seconds))
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    rng = random.Random(int(seconds))
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         links.set_quality_of_all_links(
-            LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0)))
+            LinkQuality(rng.choice((0.0, 0.1, 0.3)), rng.choice((0.0, 20.0)))
         )
-        first, other = chance.sample([node.node_number for node in nodes], 2)
-        links.set_one_way_quality(first, other, TOTAL_LOSS_LINK_QUALITY)
-        node = chance.choice(nodes)
-        kind = chance.choice(("clusterer", "udp worker", "frozen"))
+        first, second = rng.sample([node.node_number for node in nodes], 2)
+        links.set_one_way_quality(first, second, TOTAL_LOSS_LINK_QUALITY)
+        node = rng.choice(nodes)
+        kind = rng.choice(("clusterer", "udp worker", "frozen"))
         if kind == "frozen":
             freeze_last_node(links, [node], 1.5)
         else:

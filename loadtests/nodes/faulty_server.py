@@ -59,9 +59,9 @@ class PhonePair:
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             self.caller.send(text)
-            again_at = time.monotonic() + RETRANSMIT_INTERVAL_S
-            while (left := again_at - time.monotonic()) > 0:
-                for packet in self._receive_for_caller(left):
+            retransmit_at = time.monotonic() + RETRANSMIT_INTERVAL_S
+            while (remaining_s := retransmit_at - time.monotonic()) > 0:
+                for packet in self._receive_for_caller(remaining_s):
                     if packet.status >= 200 and packet.get("cseq") == request.get("cseq"):
                         return packet
         return None
@@ -101,8 +101,8 @@ class PhonePair:
         return self._send_and_get_status(self.caller.request("OPTIONS"))
 
     def _send_and_get_status(self, text: str) -> int:
-        answer = self.send_request(text)
-        return answer.status if answer else 0
+        response = self.send_request(text)
+        return response.status if response else 0
 
     def call(self, user: str) -> tuple[int, int]:
         """Make a call and return the statuses of INVITE and BYE, with 0 for no response."""
@@ -263,11 +263,11 @@ class FaultBench:
 
     def child_pids_by_title(self) -> dict[str, int]:
         """Return the PIDs of the supervisor's children by process title."""
-        found = {
+        pids = {
             processes.process_title(pid): pid
             for pid in processes.child_pids(self.current_server.pid)
         }
-        return {title.removeprefix("sipherd: "): pid for title, pid in found.items()}
+        return {title.removeprefix("sipherd: "): pid for title, pid in pids.items()}
 
     def worker_pids(self) -> list[int]:
         """Return the PIDs of the UDP workers."""
@@ -279,21 +279,21 @@ class FaultBench:
 
     def are_expected_processes(self, titles: set[str]) -> bool:
         """Return True if `titles` are exactly the process titles of a healthy server's children."""
-        others = {title for title in titles if not title.startswith("udp worker")}
+        non_workers = {title for title in titles if not title.startswith("udp worker")}
         expected = {"timekeeper", "control", "notifier", "tracer"} | (
             {"storage"} if self.uses_database else set()
         )
-        return others == expected and len(titles - others) == WORKER_COUNT
+        return non_workers == expected and len(titles - non_workers) == WORKER_COUNT
 
     def has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
-        found = self.child_pids_by_title()
-        if not self.are_expected_processes(set(found)) or set(
+        pids = self.child_pids_by_title()
+        if not self.are_expected_processes(set(pids)) or set(
             processes.child_pids(self.current_server.pid)
-        ) != {*found.values()}:
+        ) != {*pids.values()}:
             return False
-        answer = self.run_control_command("ps", {})
-        rows = answer["Processes"] if answer else []
+        ps_result = self.run_control_command("ps", {})
+        rows = ps_result["Processes"] if ps_result else []
         return self.are_expected_processes({row["Type"] for row in rows} - {"supervisor"})
 
     # -- checks ------------------------------------------------------------------------------------
@@ -345,17 +345,17 @@ class FaultBench:
         table = self.current_server.runtime_dir / LOCATION_FILE
         if faults := check_table_file(str(table)).errors:
             problems.append(f"{table.name}: {faults}")
-        bad = [path.name for path in table.parent.glob("*.bad-*")]
-        if bad and self.phone_pair.is_registered_by_user.keys() >= {*INITIAL_USERS}:
-            problems.append(f"put aside: {bad}")
+        quarantined = [path.name for path in table.parent.glob("*.bad-*")]
+        if quarantined and self.phone_pair.is_registered_by_user.keys() >= {*INITIAL_USERS}:
+            problems.append(f"put aside: {quarantined}")
         # the control process may crash late
-        while (answer := self.run_control_command("ul_dump", {})) is None:
+        while (result := self.run_control_command("ul_dump", {})) is None:
             if time.monotonic() > deadline:
                 return [*problems, "ul_dump is not answered"]
-        dump = answer["Domains"][0]["AORs"]
-        shown = {row["AOR"].partition("@")[0] for row in dump if row["Contacts"]}
+        dump = result["Domains"][0]["AORs"]
+        listed_users = {row["AOR"].partition("@")[0] for row in dump if row["Contacts"]}
         for user, is_registered in self.phone_pair.is_registered_by_user.items():
-            if is_registered != (user in shown):
+            if is_registered != (user in listed_users):
                 problems.append(f"{user}@{DOMAIN} should be {'there' if is_registered else 'gone'}")
         return problems
 

@@ -20,10 +20,10 @@ class OpenSips(Server):
 
     def __init__(self, directory: Path, program: str) -> None:
         super().__init__(directory)
-        found = shutil.which(program)
-        if found is None:
+        binary_path = shutil.which(program)
+        if binary_path is None:
             raise ServerFailed(f"there is no program {program}")
-        self.program = Path(found).resolve()
+        self.program = Path(binary_path).resolve()
 
     @property
     def module_directory(self) -> Path:
@@ -41,5 +41,17 @@ class OpenSips(Server):
         config = self.directory / "opensips.cfg"
         config.write_text(text)
         directory = str(self.directory)
-        words = ("-F", "-f", config, "-m", 512, "-M", 32, "-w", directory, "-P", f"{directory}/pid")
-        return [str(self.program), *map(str, words)]
+        options = (
+            "-F",
+            "-f",
+            config,
+            "-m",
+            512,
+            "-M",
+            32,
+            "-w",
+            directory,
+            "-P",
+            f"{directory}/pid",
+        )
+        return [str(self.program), *map(str, options)]

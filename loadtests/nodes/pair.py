@@ -39,31 +39,31 @@ class ClusterNode(Sipherd):
         secret = self.directory / "cluster.key"
         secret.write_text(keys[self.node_number][1])
         secret.chmod(0o600)
-        others = [number for number in keys if number != self.node_number]
-        peers = ", ".join(f'{n} = "tcp://127.0.0.{n}:{port}"' for n in others)
-        known = ", ".join(f'{n} = "{keys[n][0]}"' for n in others)
+        peer_ids = [number for number in keys if number != self.node_number]
+        peers = ", ".join(f'{n} = "tcp://127.0.0.{n}:{port}"' for n in peer_ids)
+        peer_keys = ", ".join(f'{n} = "{keys[n][0]}"' for n in peer_ids)
         text = self._build_config_toml(capacity).replace(
             "id = 1\n", f"id = {self.node_number}\n", 1
         )
         self.config_path.write_text(
             f"{text}[cluster]\nid = 1\nseed = {json.dumps(self.node_number == 1)}\n"
             f'bind = "tcp://127.0.0.{self.node_number}:{port}"\npeers = {{ {peers} }}\n'
-            f"peer_keys = {{ {known} }}\nkey_file = {json.dumps(str(secret))}\n"
+            f"peer_keys = {{ {peer_keys} }}\nkey_file = {json.dumps(str(secret))}\n"
             f"contents = {json.dumps(contents)}\n{settings}"
         )
 
     def cluster_status(self) -> ClusterStatus:
         """Return the node's cluster status, or {} if it is unavailable."""
-        answer = send_command(self.runtime_dir, "cluster_status", {})
-        found: list[ClusterStatus] = answer.get("result", {}).get("Clusters", [])
-        return found[0] if found else {}
+        response = send_command(self.runtime_dir, "cluster_status", {})
+        clusters: list[ClusterStatus] = response.get("result", {}).get("Clusters", [])
+        return clusters[0] if clusters else {}
 
     def registered_user_count(self) -> int:
         """Return the number of registered users on this node."""
-        answer = send_command(
+        response = send_command(
             self.runtime_dir, "get_statistics", {"statistics": ["registered_users"]}
         )
-        return int(answer["result"]["usrloc:registered_users"])
+        return int(response["result"]["usrloc:registered_users"])
 
 
 def make_cluster_pair(
@@ -75,8 +75,8 @@ def make_cluster_pair(
     """Create two configured, unstarted nodes; `settings` has extra settings for each."""
     keys = {}
     for number in (1, 2):
-        public, secret = zmq.curve_keypair()
-        keys[number] = (public.decode(), secret.decode())
+        public_key, secret_key = zmq.curve_keypair()
+        keys[number] = (public_key.decode(), secret_key.decode())
     port = free_port(2)
     first, second = (ClusterNode(directory / f"node-{n}", n, capacity) for n in (1, 2))
     for node, extra_settings in zip((first, second), settings, strict=True):

@@ -35,9 +35,9 @@ class InstalledVersions:
             text = path.read_text()
             assert old in text
             path.write_text(text.replace(old, new))
-        about = root / f"sipherd-{version}.dist-info"
-        about.mkdir()
-        (about / "METADATA").write_text(
+        dist_info = root / f"sipherd-{version}.dist-info"
+        dist_info.mkdir()
+        (dist_info / "METADATA").write_text(
             f"Metadata-Version: 2.1\nName: sipherd\nVersion: {version}\n"
         )
         self.select_version(version)

@@ -79,14 +79,14 @@ class Rtpengine:
             sock.connect((self.host, self.port))
             try:
                 sock.send(cookie + b" " + bencode_dumps({"command": command, **options}))
-                found: dict[bytes, Any] = bencode_loads(sock.recv(65_535).partition(b" ")[2])
+                response: dict[bytes, Any] = bencode_loads(sock.recv(65_535).partition(b" ")[2])
             except OSError:
                 return None
-            return found
+            return response
 
     def active_call_ids(self) -> list[bytes]:
         """Return the Call-IDs of the calls whose media is being relayed."""
-        answer = self.ng_command("list")
-        assert answer is not None
-        found: list[bytes] = answer[b"calls"]
-        return found
+        response = self.ng_command("list")
+        assert response is not None
+        call_ids: list[bytes] = response[b"calls"]
+        return call_ids

@@ -42,18 +42,18 @@ def hostport(host: str, port: int) -> str:
 def options_ping(host: str, port: int, timeout: float = 0.25) -> bool:
     """Return True if the server responds to an OPTIONS with 200 within `timeout`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    own = free_port()
+    local_port = free_port()
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.settimeout(timeout)
-            sock.bind(("::1" if ":" in host else "127.0.0.1", own))
+            sock.bind(("::1" if ":" in host else "127.0.0.1", local_port))
             sock.connect((host, port))
             sock.send(_build_options_request(hostport(*sock.getsockname()[:2])))
             return sock.recv(4096).startswith(b"SIP/2.0 200")
     except OSError:  # connection refused or timeout
         return False
     finally:
-        release_port(own)
+        release_port(local_port)
 
 
 def _build_options_request(name: str) -> bytes:
@@ -119,10 +119,10 @@ class Server:
 
     def start(self, timeout_s: float = 60.0) -> float:
         """Start the server, wait until it responds to OPTIONS, and return the seconds taken."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.spawn()
-        self.wait_ready(began + timeout_s)
-        return time.monotonic() - began
+        self.wait_ready(started_at + timeout_s)
+        return time.monotonic() - started_at
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until every address responds to OPTIONS; raise ServerFailed after `deadline`."""
@@ -205,7 +205,8 @@ class Sipherd(Server):
     def _build_config_toml(self, capacity: int) -> str:
         listen = [f"{self.host}:{self.port}"] + ([f"[::1]:{self.port}"] if self.ipv6 else [])
         streams = "".join(
-            f"{name} = {json.dumps(at)}\n" for name, at in self.stream_listen_addresses.items()
+            f"{name} = {json.dumps(addresses)}\n"
+            for name, addresses in self.stream_listen_addresses.items()
         )
         return (
             f'[node]\nid = 1\ndomains = ["{DOMAIN}"]\nsecret = "load-and-end-to-end-tests-0001"\n'
@@ -220,20 +221,20 @@ class Sipherd(Server):
 
     def start(self, timeout_s: float = 60.0) -> float:
         """Start the server and also wait until its log reports that all processes are up."""
-        before = self.log.count(RUNNING_LOG_MARKER)
-        took = super().start(timeout_s)
+        running_count = self.log.count(RUNNING_LOG_MARKER)
+        elapsed_s = super().start(timeout_s)
         deadline = time.monotonic() + ALL_PROCESSES_UP_TIMEOUT_S
-        while self.log.count(RUNNING_LOG_MARKER) == before and time.monotonic() < deadline:
+        while self.log.count(RUNNING_LOG_MARKER) == running_count and time.monotonic() < deadline:
             time.sleep(0.005)
-        return took
+        return elapsed_s
 
     def run_command(
-        self, *words: str, timeout: float = 120, text: str = ""
+        self, *arguments: str, timeout: float = 120, text: str = ""
     ) -> subprocess.CompletedProcess[str]:
         """Run a `sipherd` command with `text` as its standard input."""
         environment = dict(os.environ, PYTHONPATH=str(PROJECT_ROOT))
         return subprocess.run(
-            [sys.executable, "-m", "workers", *words],
+            [sys.executable, "-m", "workers", *arguments],
             cwd=PROJECT_ROOT,
             env=environment,
             capture_output=True,
@@ -246,17 +247,17 @@ class Sipherd(Server):
     def ctl(self, method: str, **params: object) -> Any:
         """Run a control command without starting `sipherd ctl`; raise ServerFailed on error."""
         try:
-            answer = send_command(self.runtime_dir, method, params)
+            response = send_command(self.runtime_dir, method, params)
         except SipherdError as error:
             raise ServerFailed(f"ctl {method}: {error}") from None
-        if "error" in answer:
-            raise ServerFailed(f"ctl {method}: {answer['error']}")
-        return answer["result"]
+        if "error" in response:
+            raise ServerFailed(f"ctl {method}: {response['error']}")
+        return response["result"]
 
     def statistics(self, *names: str) -> dict[str, int]:
         """Return counters from `get_statistics`; a name ending in a colon selects a group."""
-        found: dict[str, int] = self.ctl("get_statistics", statistics=list(names))
-        return found
+        values: dict[str, int] = self.ctl("get_statistics", statistics=list(names))
+        return values
 
     def run_table_check(self) -> subprocess.CompletedProcess[str]:
         """Run `sipherd table check` on this server's tables."""
@@ -264,8 +265,8 @@ class Sipherd(Server):
 
     def bindings(self, page: int = 0) -> dict[str, list[dict[str, Any]]]:
         """Return every AoR with its contacts, from `ul_dump`."""
-        answer = self.ctl("ul_dump", **({"page": page} if page else {}))
-        return {row["AOR"]: row["Contacts"] for table in answer["Domains"] for row in table["AORs"]}
+        dump = self.ctl("ul_dump", **({"page": page} if page else {}))
+        return {row["AOR"]: row["Contacts"] for table in dump["Domains"] for row in table["AORs"]}
 
     def cpu_seconds_by_role(self) -> dict[str, float]:
         """Return the CPU seconds used by each process role."""
@@ -301,8 +302,8 @@ class Kamailio(Server):
         if self.ipv6:
             listen += f"\nlisten=udp:[::1]:{self.port}"
         if self.streams_port:
-            tcp, tls = self.streams_port, self.streams_port + 1
-            listen += f"\nlisten=tcp:{self.host}:{tcp}\nlisten=tls:{self.host}:{tls}"
+            tcp_port, tls = self.streams_port, self.streams_port + 1
+            listen += f"\nlisten=tcp:{self.host}:{tcp_port}\nlisten=tls:{self.host}:{tls}"
         config = self.directory / "kamailio.cfg"
         for name, value in self.values.items():
             template = template.replace(f"#{name}#", value)
@@ -336,9 +337,9 @@ def wait_for(check: Callable[[], Any], timeout_s: float = 30.0) -> Any:
 
     Polling starts at 2 ms and backs off, to leave CPU time to the process being waited for.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     while not (value := check()):
-        waited_s = time.monotonic() - began
+        waited_s = time.monotonic() - started_at
         assert waited_s < timeout_s, f"{check} never became true"
         select.poll().poll(min(2 + 100 * waited_s, 100))
     return value

@@ -34,7 +34,7 @@ class StorageNode(PreloadedServer):
         return next((int(row["PID"]) for row in rows if row["Type"] == "storage"), 0)
 
     def is_registered(self, user: str) -> bool:
-        answer = send_command(
+        response = send_command(
             self.runtime_dir, "ul_show_contact", {"table_name": "location", "aor": user}
         )
-        return "result" in answer
+        return "result" in response

@@ -63,13 +63,13 @@ def main() -> None:
     for line in sys.stdin:
         request = json.loads(line)
         if "ended" in request:
-            answer = os.waitstatus_to_exitcode(os.waitpid(request["ended"], 0)[1])
+            result = os.waitstatus_to_exitcode(os.waitpid(request["ended"], 0)[1])
         elif "load" in request:
             import_module(request["load"])
-            answer = 0
-        elif (answer := os.fork()) == 0:
+            result = 0
+        elif (result := os.fork()) == 0:
             run_in_child(request)
-        print(answer, flush=True)
+        print(result, flush=True)
 
 
 def run_in_child(request: dict[str, Any]) -> None:
@@ -77,17 +77,17 @@ def run_in_child(request: dict[str, Any]) -> None:
     status = 1
     try:
         log = os.open(request["log"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        nothing = os.open(os.devnull, os.O_RDONLY)
-        for source_fd, target_fd in ((nothing, 0), (log, 1), (log, 2)):
+        null_fd = os.open(os.devnull, os.O_RDONLY)
+        for source_fd, target_fd in ((null_fd, 0), (log, 1), (log, 2)):
             os.dup2(source_fd, target_fd)
-        os.closerange(3, max(log, nothing) + 1)
+        os.closerange(3, max(log, null_fd) + 1)
         if request["environment"] is not None:
             os.environ.clear()
             os.environ.update(request["environment"])
         select_fault_target_processes(request["who"])
         status = run_python_command(request["words"])
-    except SystemExit as end:
-        status = end.code if isinstance(end.code, int) else 1
+    except SystemExit as error:
+        status = error.code if isinstance(error.code, int) else 1
     except BaseException:  # noqa: BLE001 - the caller sees it by the status and in the log
         traceback.print_exc()
     finally:
@@ -113,18 +113,18 @@ def select_fault_target_processes(fault_target: str) -> None:
     it starts ("children").
     """
     pid = os.getpid()
-    chosen = {"itself": (pid, pid), "children": (pid + 1, call_faults.MAX_PID)}
+    pid_range = {"itself": (pid, pid), "children": (pid + 1, call_faults.MAX_PID)}
     if fault_target:
-        call_faults.write_target_pids(os.environ["FAILING_CALLS_FILE"], chosen[fault_target])
+        call_faults.write_target_pids(os.environ["FAILING_CALLS_FILE"], pid_range[fault_target])
 
 
 class ForkServerProcess:
     """A program started by the fork server, with the interface of subprocess.Popen."""
 
-    def __init__(self, starter: ForkServerClient, pid: int) -> None:
+    def __init__(self, fork_server: ForkServerClient, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._fork_server = starter
+        self._fork_server = fork_server
         self._pidfd = os.pidfd_open(pid)
 
     def poll(self) -> int | None:
@@ -140,9 +140,9 @@ class ForkServerProcess:
 
     def _wait_for_exit(self, timeout_s: float | None) -> int | None:
         if self.returncode is None:
-            end = select.poll()
-            end.register(self._pidfd, select.POLLIN)
-            if end.poll(None if timeout_s is None else 1e3 * timeout_s):
+            poller = select.poll()
+            poller.register(self._pidfd, select.POLLIN)
+            if poller.poll(None if timeout_s is None else 1e3 * timeout_s):
                 self.returncode = self._fork_server.send_request({"ended": self.pid})
                 os.close(self._pidfd)
         return self.returncode
@@ -246,16 +246,16 @@ class PreloadedServer:
 
     def launch(self) -> Self:
         """Start the server without waiting for it."""
-        words = ["-m", "workers", "run", "-c", str(self.config_path)]
-        self.process = shared_fork_server().start(words, self.log_path)
+        argv = ["-m", "workers", "run", "-c", str(self.config_path)]
+        self.process = shared_fork_server().start(argv, self.log_path)
         return self
 
     def start(self) -> Self:
         """Start the server and wait until it is running."""
         before = self.log.count(" running ")
         self.launch()
-        up = lambda: self.log.count(" running ") > before or self.poll_exit_status() is not None  # noqa: E731
-        wait_for(up, START_TIMEOUT_S)
+        is_up = lambda: self.log.count(" running ") > before or self.poll_exit_status() is not None  # noqa: E731
+        wait_for(is_up, START_TIMEOUT_S)
         assert self.poll_exit_status() is None, self.log
         return self
 
@@ -294,19 +294,19 @@ class PreloadedServer:
 
     def ctl(self, method: str, *values: Any, **params: Any) -> Any:
         """Run a control command, assert that it succeeds, and return its result."""
-        answer = send_command(self.runtime_dir, method, list(values) or params)
-        assert "error" not in answer, answer
-        return answer["result"]
+        response = send_command(self.runtime_dir, method, list(values) or params)
+        assert "error" not in response, response
+        return response["result"]
 
 
 class PreloadedSipherd(Sipherd):
     """A `Sipherd` started by the fork server."""
 
     def __init__(
-        self, starter: ForkServerClient, directory: Path, settings: str, port: int
+        self, fork_server: ForkServerClient, directory: Path, settings: str, port: int
     ) -> None:
         super().__init__(directory, port=port, capacity=1_000, settings=settings)
-        self._fork_server = starter
+        self._fork_server = fork_server
         self.forked_process: ForkServerProcess | None = None
 
     @property

@@ -102,23 +102,23 @@ class Registrant:
 
         A server that cannot store the binding at the moment sends 503 with Retry-After (§20.33).
         """
-        answer = await self.send_register(expires)
+        response = await self.send_register(expires)
         for _ in range(MAX_REGISTER_RETRIES):
-            if answer is not None and answer.status == 503:
+            if response is not None and response.status == 503:
                 self.counters.retries_after_503 += 1
-                await asyncio.sleep(float(answer.get("retry-after") or T2))
-            elif answer is None and self.retries_on_timeout:
+                await asyncio.sleep(float(response.get("retry-after") or T2))
+            elif response is None and self.retries_on_timeout:
                 self.counters.register_timeouts += 1
             else:
                 break
-            answer = await self.send_register(expires)
-        if answer is None or answer.status != 200:
+            response = await self.send_register(expires)
+        if response is None or response.status != 200:
             self.has_binding = None
-            description = answer.start_line if answer else "no answer"
+            description = response.start_line if response else "no answer"
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: {description}")
             return
-        listed = any(self.contact in value for value in answer.all("contact"))
-        if listed != (expires > 0):
+        is_listed = any(self.contact in value for value in response.all("contact"))
+        if is_listed != (expires > 0):
             self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: wrong 200")
         self.has_binding = expires > 0
         if expires:
@@ -139,16 +139,16 @@ class Registrant:
             extra = f"Contact: <{self.contact}>\r\nExpires: {expires}\r\n"
             extra += self.credentials.authorization_header("REGISTER", uri, f"{self.cseq}")
             call = (self.call_id, self.cseq, f"{address};tag={self.user}", address)
-            inquiry = UacTransaction(
+            transaction = UacTransaction(
                 self.phone_socket,
                 build_request(self.phone_socket, "REGISTER", uri, *call, extra),
                 destination,
             )
-            answer = await inquiry.send_and_await_final(timeout_s)
-            self.counters.retransmissions += inquiry.retransmissions
-            if is_last or answer is None or not self.credentials.store_challenge(answer):
+            response = await transaction.send_and_await_final(timeout_s)
+            self.counters.retransmissions += transaction.retransmissions
+            if is_last or response is None or not self.credentials.store_challenge(response):
                 break
-        return answer
+        return response
 
 
 class IncomingCall:
@@ -185,8 +185,8 @@ class Callee:
         if packet.method == "INVITE" and not (packet.status or packet.tag("to")):
             self.on_invite(packet, call)
             return
-        is_over = call is not None and call.ended.is_set()
-        respond_in_dialog(self.phone_socket, packet, not (packet.method == "OPTIONS" and is_over))
+        has_ended = call is not None and call.ended.is_set()
+        respond_in_dialog(self.phone_socket, packet, not (packet.method == "OPTIONS" and has_ended))
         if call is None or packet.status:
             return
         if packet.method == "ACK":
@@ -247,11 +247,13 @@ class Callee:
     async def hang_up(self, call: IncomingCall) -> None:
         """Send the callee's BYE along the route set. It may cross the caller's BYE."""
         text = Dialog.for_callee(call.invite, call.id).request(self.phone_socket, "BYE")
-        answer = await UacTransaction(self.phone_socket, text).send_and_await_final()
+        response = await UacTransaction(self.phone_socket, text).send_and_await_final()
         if not call.ended.is_set() and (
-            answer is None or answer.status not in self.accepted_bye_statuses
+            response is None or response.status not in self.accepted_bye_statuses
         ):
-            self.counters.failures.append(f"callee {call.id}: BYE: {answer and answer.start_line}")
+            self.counters.failures.append(
+                f"callee {call.id}: BYE: {response and response.start_line}"
+            )
 
 
 class OutgoingCall:
@@ -279,11 +281,11 @@ class OutgoingCall:
         )
         self.credentials = credentials or Credentials("caller", "")
         self.call_id = f"{kind}-{next(_unique_id_counter)}@{phone_socket.address}"
-        uri, us = (
+        uri, from_header = (
             f"sip:{user}@{domain}",
             f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_id_counter)}",
         )
-        self.dialog = Dialog(self.call_id, us, f"<{uri}>", uri)
+        self.dialog = Dialog(self.call_id, from_header, f"<{uri}>", uri)
         self.is_in_setup = self.has_ended = False
         self.remote_hang_up_event = asyncio.Event()  # by the remote party
         self.ack_text = ""
@@ -342,34 +344,34 @@ class OutgoingCall:
         self, min_status: int = 200, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S
     ) -> Packet | None:
         """Return the next response with status >= `min_status`, authenticating if challenged."""
-        answer = await self.transaction.next_response(min_status, timeout_s)
+        response = await self.transaction.next_response(min_status, timeout_s)
         if (
-            answer is not None
+            response is not None
             and self.dialog.cseq == 1
-            and self.credentials.store_challenge(answer)
+            and self.credentials.store_challenge(response)
         ):
-            self.ack_failure(answer)
+            self.ack_failure(response)
             self.earlier_request_retransmissions += self.transaction.retransmissions
             self.dialog.cseq += 1
             self.transaction = self.create_invite_transaction()
             self.transaction.send()
-            answer = await self.transaction.next_response(min_status, timeout_s)
-        return answer
+            response = await self.transaction.next_response(min_status, timeout_s)
+        return response
 
     async def connect(self, on_ringing: Callable[[], None] = lambda: None) -> int:
         """Send the INVITE, ACK the final response and return its status, or 0 on timeout."""
         self.transaction.send()
-        answer = await self.next_response(180)
+        response = await self.next_response(180)
         on_ringing()
-        if answer is not None and answer.status < 200:
-            answer = await self.next_response()
-        if answer is None:
+        if response is not None and response.status < 200:
+            response = await self.next_response()
+        if response is None:
             return 0
-        if answer.status < 300:
-            self.acknowledge(answer)
+        if response.status < 300:
+            self.acknowledge(response)
         else:
-            self.ack_failure(answer)
-        return answer.status
+            self.ack_failure(response)
+        return response.status
 
     async def await_final_response(self, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S) -> None:
         """Wait for the final response and continue the call accordingly."""
@@ -399,34 +401,34 @@ class OutgoingCall:
         await asyncio.sleep(self.rng.uniform(0.0, 0.3))
         return await self.send_request("CANCEL") == 200
 
-    async def send_request(self, method: str, *others: int) -> int:
+    async def send_request(self, method: str, *tolerated: int) -> int:
         """Send a request in this call and return its status, or 0 on timeout.
 
         A timeout is recorded as a failure. So is any status that is neither 200 nor listed in
-        `others`.
+        `tolerated`.
         """
         self.has_ended = self.has_ended or method in ("BYE", "CANCEL")
         self.dialog.cseq += method != "CANCEL"
         if method == "INVITE":
-            inquiry = self.create_invite_transaction()
+            transaction = self.create_invite_transaction()
         elif method == "CANCEL":
-            inquiry = UacTransaction(
+            transaction = UacTransaction(
                 self.phone_socket,
                 build_cancel_or_failure_ack(
                     self.phone_socket, method, self.transaction.request_text
                 ),
             )
         else:
-            inquiry = UacTransaction(
+            transaction = UacTransaction(
                 self.phone_socket, self.dialog.request(self.phone_socket, method)
             )
-        answer = await inquiry.send_and_await_final()
-        self.earlier_request_retransmissions += inquiry.retransmissions
-        if answer is None or answer.status not in (200, *others):
-            self.record_failure(f"{method}: {answer.start_line if answer else 'no answer'}")
-        elif method == "INVITE" and answer.status == 200:
-            self.acknowledge(answer)
-        return answer.status if answer else 0
+        response = await transaction.send_and_await_final()
+        self.earlier_request_retransmissions += transaction.retransmissions
+        if response is None or response.status not in (200, *tolerated):
+            self.record_failure(f"{method}: {response.start_line if response else 'no answer'}")
+        elif method == "INVITE" and response.status == 200:
+            self.acknowledge(response)
+        return response.status if response else 0
 
     async def wait_call_duration(self) -> None:
         """Wait for the duration of the conversation."""

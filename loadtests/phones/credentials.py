@@ -26,21 +26,21 @@ class Credentials:
             return False
         proxy = response.status == 407
         self.header_name = "Proxy-Authorization" if proxy else "Authorization"
-        known = []
+        supported = []
         for value in response.all("proxy-authenticate" if proxy else "www-authenticate"):
             scheme, _, rest = value.partition(" ")
-            found = {
-                key.lower(): quoted or bare
-                for key, quoted, bare in _DIGEST_PARAM_PATTERN.findall(rest)
+            params = {
+                key.lower(): quoted or unquoted
+                for key, quoted, unquoted in _DIGEST_PARAM_PATTERN.findall(rest)
             }
             if (
                 scheme.lower() == "digest"
-                and found.get("algorithm", "MD5") in HASH_FUNCTION_BY_ALGORITHM
+                and params.get("algorithm", "MD5") in HASH_FUNCTION_BY_ALGORITHM
             ):
-                known.append(found)
-        if known:
-            self.challenge, self.nonce_count = known[challenge_index % len(known)], 0
-        return bool(known)
+                supported.append(params)
+        if supported:
+            self.challenge, self.nonce_count = supported[challenge_index % len(supported)], 0
+        return bool(supported)
 
     def authorization_header(self, method: str, uri: str, cnonce: str) -> str:
         """Return the authorization header for the next request, or "" before any challenge."""
@@ -50,20 +50,20 @@ class Credentials:
         realm, nonce = self.challenge["realm"], self.challenge["nonce"]
         algorithm = self.challenge.get("algorithm", "MD5")
 
-        def hashed(*parts: str) -> str:
+        def digest(*parts: str) -> str:
             return HASH_FUNCTION_BY_ALGORITHM[algorithm](":".join(parts).encode()).hexdigest()
 
-        secret, ha2 = hashed(self.user, realm, self.password), hashed(method, uri)
+        secret, ha2 = digest(self.user, realm, self.password), digest(method, uri)
         text = (
             f'{self.header_name}: Digest username="{self.user}", realm="{realm}", nonce="{nonce}", '
         )
         text += f'uri="{uri}", algorithm={algorithm}, '
         if "auth" in self.challenge.get("qop", "").replace(" ", "").split(","):
             count = f"{self.nonce_count:08x}"
-            response = hashed(secret, nonce, count, cnonce, "auth", ha2)
+            response = digest(secret, nonce, count, cnonce, "auth", ha2)
             text += f'qop=auth, nc={count}, cnonce="{cnonce}", '
         else:
-            response = hashed(secret, nonce, ha2)
+            response = digest(secret, nonce, ha2)
         if "opaque" in self.challenge:
             text += f'opaque="{self.challenge["opaque"]}", '
         return f'{text}response="{response}"\r\n'

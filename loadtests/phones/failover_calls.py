@@ -56,13 +56,13 @@ class CseqChecker:
         if (packet.method, packet.branch) in self.seen_requests:
             return True  # retransmission from a node that has not seen the response yet
         self.seen_requests.add((packet.method, packet.branch))
-        call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
-        if number < self.last_cseqs.get(call, 0):
+        call, cseq = packet.get("call-id"), int(packet.get("cseq").split()[0])
+        if cseq < self.last_cseqs.get(call, 0):
             counters.failures.append(
-                f"{call}: {packet.method} {number} after {self.last_cseqs[call]}"
+                f"{call}: {packet.method} {cseq} after {self.last_cseqs[call]}"
             )
             return False
-        self.last_cseqs[call] = number
+        self.last_cseqs[call] = cseq
         return True
 
 

@@ -20,17 +20,17 @@ def compile_load_generator(name: str = "generator") -> Path:
     """Compile `name`.c, once per version of its source, and return the binary's path."""
     source = PHONES_DIR / f"{name}.c"
     sources = b"".join(path.read_bytes() for path in (source, *C_HEADER_FILES))
-    mark = hashlib.sha256(sources).hexdigest()[:16]
+    source_hash = hashlib.sha256(sources).hexdigest()[:16]
     directory = Path(tempfile.gettempdir()) / "sipherd-loadtests"
     directory.mkdir(exist_ok=True)
-    binary = directory / f"{name}-{mark}"
+    binary = directory / f"{name}-{source_hash}"
     if not binary.exists():
-        unfinished = binary.with_suffix(f".{os.getpid()}")  # other processes may be building it too
+        temporary = binary.with_suffix(f".{os.getpid()}")  # other processes may be building it too
         subprocess.run(
-            ["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(unfinished), str(source)],
+            ["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", str(temporary), str(source)],
             check=True,
         )
-        unfinished.rename(binary)
+        temporary.rename(binary)
     return binary
 
 
@@ -49,7 +49,7 @@ def run_load_generator(
     server: Server, mode: str, *options: object, timeout: float = 180, strict: bool = True
 ) -> dict[str, Any]:
     """Run the generator and return its JSON result. With `strict`, raise on any failure."""
-    done = subprocess.run(
+    process = subprocess.run(
         [
             str(compile_load_generator()),
             mode,
@@ -68,10 +68,10 @@ def run_load_generator(
         timeout=timeout,
         check=False,
     )
-    if done.returncode == 2 or not done.stdout:
-        raise RuntimeError(f"generator {mode}: {done.stderr}")
-    found: dict[str, Any] = parse_last_json_line(done.stdout)
-    if done.returncode and strict:
+    if process.returncode == 2 or not process.stdout:
+        raise RuntimeError(f"generator {mode}: {process.stderr}")
+    result: dict[str, Any] = parse_last_json_line(process.stdout)
+    if process.returncode and strict:
         log_tail = server.log[-2_000:]
-        raise RuntimeError(f"{server.name}, {mode}: operations failed: {found}\n{log_tail}")
-    return found
+        raise RuntimeError(f"{server.name}, {mode}: operations failed: {result}\n{log_tail}")
+    return result

@@ -125,7 +125,7 @@ def build_template_corpus(local: str, server: str) -> list[bytes]:
     """Return a valid template for every kind of message."""
     mark = MESSAGE_NUMBER_PLACEHOLDER.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
-    many = (
+    many_contacts = (
         f"Contact: <sip:a@{local}>;q=0.5, <sip:b@{local};x=%41>;expires=60;q=1.0\r\n"
         "Expires: 600\r\n"
     )
@@ -134,7 +134,7 @@ def build_template_corpus(local: str, server: str) -> list[bytes]:
     in_dialog = build_request_template("BYE", "callee", local, routes, uri=f"sip:callee@{local}")
     return [
         build_request_template("REGISTER", f"m{mark}", local, contact + "Expires: 3600\r\n"),
-        build_request_template("REGISTER", "mutant", local, many),
+        build_request_template("REGISTER", "mutant", local, many_contacts),
         build_request_template("REGISTER", "mutant", local, "Contact: *\r\nExpires: 0\r\n"),
         build_request_template("INVITE", "callee", local, contact, SDP),
         build_request_template("INVITE", "nobody", local, contact, SDP),
@@ -186,15 +186,15 @@ class SipMessageFuzzer:
 
     def mutate(self, data: bytes, other: bytes) -> bytes:
         """Apply one to four mutations to a message, sometimes after splicing in `other`."""
-        chance = self.rng
-        found: bytes | bytearray = data
-        if chance.random() < 0.08:
-            cut = chance.randrange(len(data))
-            found = data[:cut] + other[chance.randrange(len(other)) :]
-        for _ in range(chance.choice((1, 1, 1, 2, 2, 3, 4))):
-            if found:
-                found = chance.choice(self.mutations)(bytearray(found))
-        return bytes(found[:65_507])
+        rng = self.rng
+        mutated: bytes | bytearray = data
+        if rng.random() < 0.08:
+            cut = rng.randrange(len(data))
+            mutated = data[:cut] + other[rng.randrange(len(other)) :]
+        for _ in range(rng.choice((1, 1, 1, 2, 2, 3, 4))):
+            if mutated:
+                mutated = rng.choice(self.mutations)(bytearray(mutated))
+        return bytes(mutated[:65_507])
 
     def random_span(self, data: bytearray, max_length: int = 60) -> tuple[int, int]:
         start = self.rng.randrange(len(data))
@@ -221,8 +221,8 @@ class SipMessageFuzzer:
         return data
 
     def insert_token(self, data: bytearray) -> bytearray:
-        at = self.rng.randrange(len(data) + 1)
-        data[at:at] = self.rng.choice(FUZZ_TOKENS)
+        position = self.rng.randrange(len(data) + 1)
+        data[position:position] = self.rng.choice(FUZZ_TOKENS)
         return data
 
     def change_number(self, data: bytearray) -> bytearray:
@@ -242,8 +242,8 @@ class SipMessageFuzzer:
 
     def repeat_line(self, data: bytearray) -> bytes:
         lines = self.split_lines(data)
-        at = self.rng.randrange(len(lines))
-        lines[at:at] = [lines[at]] * self.rng.choice((1, 1, 2, 10, 100))
+        index = self.rng.randrange(len(lines))
+        lines[index:index] = [lines[index]] * self.rng.choice((1, 1, 2, 10, 100))
         return b"\r\n".join(lines)
 
     def swap_lines(self, data: bytearray) -> bytes:
@@ -266,18 +266,18 @@ class SipMessageFuzzer:
         return bytes(data).replace(b":", space, self.rng.randint(1, 6))
 
     def fold_line(self, data: bytearray) -> bytes:
-        spot = self.rng.choice((b" ", b";", b","))
-        return bytes(data).replace(spot, b"\r\n " + spot, self.rng.randint(1, 5))
+        separator = self.rng.choice((b" ", b";", b","))
+        return bytes(data).replace(separator, b"\r\n " + separator, self.rng.randint(1, 5))
 
     def use_bare_line_endings(self, data: bytearray) -> bytes:
         end = self.rng.choice((b"\n", b"\r"))
         return bytes(data).replace(b"\r\n", end, self.rng.randint(1, 20))
 
     def insert_long_filler(self, data: bytearray) -> bytearray:
-        at = self.rng.randrange(len(data) + 1)
+        position = self.rng.randrange(len(data) + 1)
         size = self.rng.choice((300, 1_500, 5_000, 20_000, 60_000))
-        piece = self.rng.choice((b"A", b"%41", b";a=b", b"X: y\r\n", b"\r\n ", b"<"))
-        data[at:at] = piece * size
+        filler = self.rng.choice((b"A", b"%41", b";a=b", b"X: y\r\n", b"\r\n ", b"<"))
+        data[position:position] = filler * size
         return data
 
 

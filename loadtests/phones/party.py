@@ -72,21 +72,24 @@ class SharedUdpTransport:
 
     def serve(self) -> None:
         """Dispatch incoming messages and retransmit pending ones every T1."""
-        again = time.monotonic() + T1
+        retransmit_at = time.monotonic() + T1
         while not self.ended:
             with suppress(TimeoutError, ConnectionRefusedError):
                 data, source = self.sock.recvfrom(65_535)
-                self.dispatch(data, lambda answer, to=source: self.sock.sendto(answer, to))
-            if time.monotonic() > again:
-                again = time.monotonic() + T1
+                self.dispatch(
+                    data,
+                    lambda response, destination=source: self.sock.sendto(response, destination),
+                )
+            if time.monotonic() > retransmit_at:
+                retransmit_at = time.monotonic() + T1
                 for text, send_function in list(self.pending_retransmissions.values()):
                     self.send(text, send_function)
 
     def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
-        self.send_to_last_sender, got = send_back, Packet(data)
-        if party := self.party_by_user.get(addressed_user(got)) or self.party_by_user.get(""):
-            party.on_message(got)
+        self.send_to_last_sender, packet = send_back, Packet(data)
+        if party := self.party_by_user.get(addressed_user(packet)) or self.party_by_user.get(""):
+            party.on_message(packet)
 
 
 class SharedStreamTransport(SharedUdpTransport):
@@ -156,9 +159,9 @@ def has_valid_credentials(credentials: Credentials, request: Packet) -> bool:
     authorization = request.get("Authorization") or request.get("Proxy-Authorization")
     params = dict(re.findall(r'(\w+)="([^"]*)"', authorization))
     credentials.challenge = params and params | {"realm": REALM}
-    right = credentials.authorization_header(request.method, params.get("uri", ""), "")
+    expected = credentials.authorization_header(request.method, params.get("uri", ""), "")
     names = ("username", "response")
-    return bool(right) and all(f'{name}="{params.get(name)}"' in right for name in names)
+    return bool(expected) and all(f'{name}="{params.get(name)}"' in expected for name in names)
 
 
 class Party:
@@ -187,14 +190,14 @@ class Party:
         )
         self.domain, self.address = domain, shared_transport.address
         self.from_address, self.contact = (
-            f"<sip:{user}@{at}>" if user else f"<sip:{at}>"
-            for at in (domain, shared_transport.address)
+            f"<sip:{user}@{host}>" if user else f"<sip:{host}>"
+            for host in (domain, shared_transport.address)
         )
         # requests and final responses, without retransmissions
         self.received_messages: list[Packet] = []
         self.message_arrived = threading.Condition()
-        self.before_response_callback: PacketCallback = lambda asked: None
-        self.after_response_callback: PacketCallback = lambda asked: None
+        self.before_response_callback: PacketCallback = lambda request: None
+        self.after_response_callback: PacketCallback = lambda request: None
         self.cseq_number = 0
         self.sdp = SDP
         self.ack_by_transaction: dict[tuple[str, ...], str] = {}
@@ -205,8 +208,8 @@ class Party:
 
     def transaction_key(self, message: Packet) -> tuple[str, ...]:
         """Return a message's transaction key. An ACK has the key of its INVITE."""
-        number = message.get("CSeq").replace("ACK", "INVITE")
-        return self.user, message.get("Call-ID"), number, message.tag("From")
+        cseq = message.get("CSeq").replace("ACK", "INVITE")
+        return self.user, message.get("Call-ID"), cseq, message.tag("From")
 
     def on_message(self, message: Packet) -> None:
         """Respond to a request, or record a response."""
@@ -347,9 +350,11 @@ class Party:
     def register(self) -> None:
         """Register with the server, retrying after 503 with Retry-After (§20.33)."""
         uri = f"sip:{self.domain}"
-        while (answer := self.await_response(self.send_request("REGISTER", uri=uri))).status == 503:
-            time.sleep(float(answer.get("Retry-After")))
-        assert answer.status == 200, (self.user, answer)
+        while (
+            response := self.await_response(self.send_request("REGISTER", uri=uri))
+        ).status == 503:
+            time.sleep(float(response.get("Retry-After")))
+        assert response.status == 200, (self.user, response)
 
     def call(self, uri: str) -> Dialog:
         """Call a URI, expect 200, send the ACK and return the dialog."""
@@ -395,8 +400,8 @@ class Party:
 
     def send_in_dialog(self, call: Dialog, method: str = "INFO") -> None:
         """Send an in-dialog request and expect 200."""
-        answer = self.await_response(self.send_request(method, call))
-        assert answer.status == 200, (self.user, method, answer)
+        response = self.await_response(self.send_request(method, call))
+        assert response.status == 200, (self.user, method, response)
 
     def wait_until_bridged(self, call: Dialog, remote_party: Party) -> None:
         """Send INFO requests until one reaches `remote_party`, which shows that the server has
@@ -404,11 +409,11 @@ class Party:
         """
         info_count = len(remote_party.received_requests("INFO"))
 
-        def is_heard() -> bool:
+        def has_received_info() -> bool:
             self.send_in_dialog(call)
             return len(remote_party.received_requests("INFO")) > info_count
 
-        assert wait_until(is_heard, self.timeout_s, 0.1), (
+        assert wait_until(has_received_info, self.timeout_s, 0.1), (
             self.user,
             remote_party.user,
             remote_party.received_messages,

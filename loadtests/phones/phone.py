@@ -74,15 +74,15 @@ class Phone:
         """
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            got = Packet(data)
-            if got.status and got.status in skip and got.status != status:
+            packet = Packet(data)
+            if packet.status and packet.status in skip and packet.status != status:
                 continue
-            expected = (not method or got.method == method) and got.status == status
+            expected = (not method or packet.method == method) and packet.status == status
             if not expected and data in self.seen_datagrams:
                 continue
             self.seen_datagrams.add(data)
             assert expected, f"{self.user} expected {status or ''} {method}, got:\n{data!r}"
-            return got
+            return packet
         raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
 
     def receive_matching(
@@ -91,15 +91,17 @@ class Phone:
         """Return the next message that matches `predicate`, skipping others; None on timeout."""
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            if predicate(got := Packet(data)):
-                return got
+            if predicate(packet := Packet(data)):
+                return packet
         return None
 
     def receive_final_response(self, method: str = "") -> Packet:
         """Return the next final response of any status, skipping other messages."""
-        got = self.receive_matching(lambda got: got.status >= 200 and method in ("", got.method))
-        assert got is not None, f"{self.user} expected a final response"
-        return got
+        packet = self.receive_matching(
+            lambda packet: packet.status >= 200 and method in ("", packet.method)
+        )
+        assert packet is not None, f"{self.user} expected a final response"
+        return packet
 
     def send_authenticated(self, method: str, user: str, credentials: Credentials) -> Packet:
         """Send a request, authenticate if challenged, and return the final response."""
@@ -110,11 +112,11 @@ class Phone:
             headers = contact + credentials.authorization_header(method, uri, "once")
             text = self.request(method, uri, to_uri=to, headers=headers, call_id=call_id)
             self.send(text)
-            answer = self.receive_final_response(method)
-            if method == "INVITE" and answer.status >= 300:
-                self.ack_failure(text, answer)
-            if credentials.challenge or not credentials.store_challenge(answer):
-                return answer
+            response = self.receive_final_response(method)
+            if method == "INVITE" and response.status >= 300:
+                self.ack_failure(text, response)
+            if credentials.challenge or not credentials.store_challenge(response):
+                return response
 
     def discard_received(self) -> None:
         """Discard all datagrams received so far."""
@@ -171,8 +173,8 @@ class Phone:
         self.send(wire.build_register(user, self.port, cseq, **options))
         name = (f"call-{user}", f"{cseq} REGISTER")
         is_response = lambda got: got.status and (got.get("call-id"), got.get("cseq")) == name  # noqa: E731
-        answer = self.receive_matching(is_response, timeout)
-        return answer.status if answer else 0
+        response = self.receive_matching(is_response, timeout)
+        return response.status if response else 0
 
     def invite(self, callee: str, headers: str = "", body: str = SDP) -> str:
         """Build an INVITE with an SDP offer, without sending it."""
@@ -191,9 +193,10 @@ class Phone:
         destination: tuple[str, int] | None = None,
     ) -> None:
         """Send a response to a request."""
-        tag, first = tag or f"t{self.user}", f"{status} {reason}"
+        tag, status_text = tag or f"t{self.user}", f"{status} {reason}"
         self.send(
-            wire.build_response(self, request, first, tag, body, self.contact, headers), destination
+            wire.build_response(self, request, status_text, tag, body, self.contact, headers),
+            destination,
         )
 
     def acknowledge(self, invite: str) -> Packet:
@@ -224,8 +227,8 @@ Call = tuple[str, Packet, Packet]  # INVITE as sent, INVITE as received, and the
 
 def make_two_calls(caller: Phone, callee: Phone) -> None:
     """Make two calls: the callee hangs up the first and the caller the second."""
-    for ends in (callee, caller):
-        hang_up(ends, caller, callee, establish_call(caller, callee))
+    for bye_sender in (callee, caller):
+        hang_up(bye_sender, caller, callee, establish_call(caller, callee))
 
 
 def establish_call(caller: Phone, callee: Phone, invite: str = "") -> Call:

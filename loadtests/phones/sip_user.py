@@ -116,8 +116,8 @@ class SipUser(User):
         self.server = parse_server_address(self.host or SipUser.host)
         prefix = getattr(options, "sip_user", "") or f"load-{RUN_ID}-"
         self.name = f"{prefix}{next(_unique_id_counter)}"
-        own = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
-        self.domain = getattr(options, "sip_domain", "") or own
+        server_host = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
+        self.domain = getattr(options, "sip_domain", "") or server_host
         password = getattr(options, "sip_password", "") or "not-a-secret"
         # for REGISTER and INVITE
         self.credentials = [Credentials(self.name, password) for _ in range(2)]
@@ -128,8 +128,8 @@ class SipUser(User):
     async def on_start(self) -> None:
         """Open a socket and register."""
         self.phone_socket = await self.open_socket()
-        ours = self.phone_socket, TrafficCounters(), False, self.credentials[0], self.domain
-        self.phone = Registrant(self.name, *ours)
+        common_args = self.phone_socket, TrafficCounters(), False, self.credentials[0], self.domain
+        self.phone = Registrant(self.name, *common_args)
         await self.register("first")
 
     @on_phone_loop
@@ -144,14 +144,14 @@ class SipUser(User):
         self, method: str, name: str, counters: TrafficCounters
     ) -> Iterator[Stopwatch]:
         """Time the enclosed operation and report it to Locust, with any failure in `counters`."""
-        watch = Stopwatch()
-        yield watch
-        watch.stop()
+        stopwatch = Stopwatch()
+        yield stopwatch
+        stopwatch.stop()
         failures, counters.failures = counters.failures, []
         self.environment.events.request.fire(
             request_type=method,
             name=name,
-            response_time=watch.elapsed_ms,
+            response_time=stopwatch.elapsed_ms,
             response_length=0,
             response=None,
             context={},
@@ -162,13 +162,15 @@ class SipUser(User):
 
     async def open_socket(self) -> SharedPhoneSocket:
         """Open a socket on a new port, connected to the server."""
-        line = SharedPhoneSocket(None)  # a connected socket needs no destination
-        await phone_event_loop().create_datagram_endpoint(lambda: line, remote_addr=self.server)
-        assert line.transport is not None
-        line.address = hostport(*line.transport.get_extra_info("sockname")[:2])
-        LocustCallee(line, self)
-        send_nat_keepalives(line)
-        return line
+        phone_socket = SharedPhoneSocket(None)  # a connected socket needs no destination
+        await phone_event_loop().create_datagram_endpoint(
+            lambda: phone_socket, remote_addr=self.server
+        )
+        assert phone_socket.transport is not None
+        phone_socket.address = hostport(*phone_socket.transport.get_extra_info("sockname")[:2])
+        LocustCallee(phone_socket, self)
+        send_nat_keepalives(phone_socket)
+        return phone_socket
 
     def close_socket_later(self) -> None:
         """Close the socket after a delay, because the peer may still retransmit."""
@@ -207,8 +209,8 @@ class SipUser(User):
             await asyncio.sleep(timeout_s)
             await self.send_request(call, "CANCEL", "given up")
 
-        rings = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
-        status = await self.connect(call, 486, 487, on_ringing=rings)
+        on_ringing = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
+        status = await self.connect(call, 486, 487, on_ringing=on_ringing)
         await asyncio.gather(*cancels)
         if status == 200 and not call.remote_hang_up_event.is_set():
             await self.send_request(call, "BYE", "call")
@@ -233,20 +235,20 @@ class SipUser(User):
         return call
 
     async def connect(
-        self, call: OutgoingCall, *others: int, on_ringing: Callable[[], None] = lambda: None
+        self, call: OutgoingCall, *tolerated: int, on_ringing: Callable[[], None] = lambda: None
     ) -> int:
-        """Send the INVITE and return the final status, which must be 200 or one of `others`."""
-        with self.measure_operation("INVITE", "until it rings", call.counters) as watch:
+        """Send the INVITE and return the final status, which must be 200 or one of `tolerated`."""
+        with self.measure_operation("INVITE", "until it rings", call.counters) as stopwatch:
 
-            def heard() -> None:
-                watch.stop()
+            def on_first_response() -> None:
+                stopwatch.stop()
                 on_ringing()
 
-            status = await call.connect(heard)
+            status = await call.connect(on_first_response)
             # the callee has unregistered in the meantime
             if call.user not in self.users_available_as_callee:
-                others += (404, 480)
-            if status not in (200, *others):
+                tolerated += (404, 480)
+            if status not in (200, *tolerated):
                 call.record_failure(f"{status or 'no answer'}")
         return status
 

@@ -41,25 +41,25 @@ class StreamPhone:
         self.connect()
 
     def connect(self) -> None:
-        plain = socket.create_connection(("127.0.0.1", self.port), timeout=WAIT_TIMEOUT_S)
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.sock = plain
+        tcp_socket = socket.create_connection(("127.0.0.1", self.port), timeout=WAIT_TIMEOUT_S)
+        tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.sock = tcp_socket
         if self.tls_context:
-            self.sock = self.tls_context.wrap_socket(plain, session=self.tls_session)
+            self.sock = self.tls_context.wrap_socket(tcp_socket, session=self.tls_session)
         self.address = "{}:{}".format(*self.sock.getsockname()[:2])
         self.contact = f"<sip:{self.user}@{self.address};transport={self.transport.lower()}>"
 
     def expect_message(self, prefix: bytes) -> str:
         """Return the next message, which must start with `prefix`; skip provisional responses."""
         while True:
-            while (at := self.buffer.find(END_OF_HEADERS) + len(END_OF_HEADERS)) < len(
+            while (end := self.buffer.find(END_OF_HEADERS) + len(END_OF_HEADERS)) < len(
                 END_OF_HEADERS
             ):
                 data = self.sock.recv(65_536)
                 if not data:
                     raise ConnectionResetError(f"{self.user} was disconnected")
                 self.buffer += data
-            message, self.buffer = self.buffer[:at], self.buffer[at:]
+            message, self.buffer = self.buffer[:end], self.buffer[end:]
             if message.startswith(prefix):
                 return message.decode()
             if not message.startswith(b"SIP/2.0 1"):
@@ -117,8 +117,8 @@ def call_in_pairs(phones: list[StreamPhone]) -> int:
         answer = caller.expect_message(b"SIP/2.0 200")
         to = re.findall(r"(?m)^To: (.*)\r$", answer)[0]
         target = re.findall(r"(?m)^Contact: <(.*)>\r$", answer)[0]
-        found = re.findall(r"(?m)^Record-Route: (.*)\r$", answer)
-        route_headers = "".join(f"Route: {route}\r\n" for route in reversed(found))
+        record_routes = re.findall(r"(?m)^Record-Route: (.*)\r$", answer)
+        route_headers = "".join(f"Route: {route}\r\n" for route in reversed(record_routes))
         routes.append((target, to, number, route_headers))
         caller.send_request("ACK", target, to, number, route_headers)
     for (caller, callee), route in zip(pairs, routes, strict=True):
@@ -168,17 +168,17 @@ def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     context = insecure_tls_context()
     stream_phones = [StreamPhone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(stream_phones)
-    before = processes.pss_bytes(server.pid)
+    pss_before = processes.pss_bytes(server.pid)
     rounds = []
     for _ in range(
         IDLE_PHONE_COUNT
     ):  # one at a time, because a server closes a connection that stays silent
         rounds.append(StreamPhone(port, context))
         register_all_phones(rounds[-1:])
-    used = processes.pss_bytes(server.pid) - before
+    pss_growth = processes.pss_bytes(server.pid) - pss_before
     for phone in (*stream_phones, *rounds):
         phone.sock.close()
-    return {"server_cpu_us": used / IDLE_PHONE_COUNT / 1_000, "per_second": 0.0}
+    return {"server_cpu_us": pss_growth / IDLE_PHONE_COUNT / 1_000, "per_second": 0.0}
 
 
 def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
@@ -193,10 +193,20 @@ def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str,
     register_all_phones(phones)
     if operation_name == "return":  # obtain the session tickets first
         resume_tls_sessions(phones)
-    done, before, started_at = 0, processes.tree_cpu_seconds(server.pid), time.monotonic()
+    operation_count, cpu_before, started_at = (
+        0,
+        processes.tree_cpu_seconds(server.pid),
+        time.monotonic(),
+    )
     while time.monotonic() - started_at < seconds:
-        done += OPERATION_BY_MODE[operation_name](phones)
-    cost, lasted = processes.tree_cpu_seconds(server.pid) - before, time.monotonic() - started_at
+        operation_count += OPERATION_BY_MODE[operation_name](phones)
+    cpu_s, elapsed_s = (
+        processes.tree_cpu_seconds(server.pid) - cpu_before,
+        time.monotonic() - started_at,
+    )
     for phone in phones:
         phone.sock.close()
-    return {"server_cpu_us": 1e6 * cost / done, "per_second": done / lasted}
+    return {
+        "server_cpu_us": 1e6 * cpu_s / operation_count,
+        "per_second": operation_count / elapsed_s,
+    }

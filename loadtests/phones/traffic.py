@@ -62,15 +62,17 @@ class BackgroundTraffic:
         address = (self.server.host, self.server.port)
         self.phone_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
         self.callee_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
-        self.callees = [Callee(line, self.counters, self.rng) for line in self.callee_sockets]
-        called = [
-            Registrant(f"callee{i}", line, self.counters)
-            for i, line in enumerate(self.callee_sockets)
+        self.callees = [
+            Callee(phone_socket, self.counters, self.rng) for phone_socket in self.callee_sockets
         ]
-        await asyncio.gather(*(phone.register(3600) for phone in called))
+        callees = [
+            Registrant(f"callee{i}", phone_socket, self.counters)
+            for i, phone_socket in enumerate(self.callee_sockets)
+        ]
+        await asyncio.gather(*(phone.register(3600) for phone in callees))
         if self.counters.failures:
             raise RuntimeError(f"nothing works even in peace: {self.counters.failures[:3]}")
-        self.phones = called + [
+        self.phones = callees + [
             Registrant(
                 f"phone{i}",
                 self.phone_sockets[i % SOCKET_COUNT],
@@ -99,8 +101,8 @@ class BackgroundTraffic:
             await asyncio.wait(pending, timeout=1)
         for task in self._pending_tasks():
             task.cancel()
-        for line in self.phone_sockets + self.callee_sockets:
-            line.close()
+        for phone_socket in self.phone_sockets + self.callee_sockets:
+            phone_socket.close()
 
     @property
     def calls_in_setup_count(self) -> int:
@@ -123,9 +125,9 @@ class BackgroundTraffic:
             await phone.register(0 if phone.has_binding and self.rng.random() < 0.2 else 3600)
 
     async def _keep_calling(self) -> None:
-        pause = 1.0 / self.traffic_profile.calls_per_second
+        interval_s = 1.0 / self.traffic_profile.calls_per_second
         while not self.is_stopping:
-            await asyncio.sleep(self.rng.expovariate(1.0) * pause)
+            await asyncio.sleep(self.rng.expovariate(1.0) * interval_s)
             kind = self.rng.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
             user = f"callee{self.rng.randrange(SOCKET_COUNT)}"
             call = OutgoingCall(
@@ -155,25 +157,27 @@ class BackgroundTraffic:
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
             if self.is_stopping:
                 return
-            words = (str(mode), *options, "-d", self.traffic_profile.generator_phase_duration_s)
+            arguments = (str(mode), *options, "-d", self.traffic_profile.generator_phase_duration_s)
             try:
-                found = await asyncio.to_thread(
-                    run_load_generator, self.server, *words, strict=False
+                result = await asyncio.to_thread(
+                    run_load_generator, self.server, *arguments, strict=False
                 )
             except RuntimeError as error:  # the generator could not even register its phones
                 self.failed_generator_starts += 1
                 if not self.traffic_profile.allows_register_503_or_timeout:
                     self.counters.failures.append(f"background run {number}: {error}")
                 continue
-            self.generator_results.append(found)
+            self.generator_results.append(result)
             rejected = (
-                found["statuses"].get("503", 0)
+                result["statuses"].get("503", 0)
                 if self.traffic_profile.allows_register_503_or_timeout
                 else 0
             )
-            gave_up = 0 if self.traffic_profile.allows_register_503_or_timeout else found["gave_up"]
-            if gave_up or found["refused"] > rejected:
-                self.counters.failures.append(f"background run {number}: {found}")
+            timeouts = (
+                0 if self.traffic_profile.allows_register_503_or_timeout else result["gave_up"]
+            )
+            if timeouts or result["refused"] > rejected:
+                self.counters.failures.append(f"background run {number}: {result}")
 
     def sum_generator_counter(self, counter_name: str) -> int:
         """Return the sum of one generator.c counter over all its runs."""
@@ -182,26 +186,26 @@ class BackgroundTraffic:
 
 def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
     """Return the counters and failures of the traffic as a report."""
-    tally = traffic.counters
+    counters = traffic.counters
     return {
-        "registrations": tally.registered,
-        "unregistrations": tally.unregistered,
-        "told_to_wait": tally.retries_after_503,
-        "unanswered": tally.register_timeouts,
-        "calls_answered": tally.answered,
-        "calls_busy": tally.busy,
-        "calls_cancelled": tally.cancelled,
-        "calls_with_repetition": tally.calls_with_retransmission,
-        "repetitions": tally.retransmissions,
+        "registrations": counters.registered,
+        "unregistrations": counters.unregistered,
+        "told_to_wait": counters.retries_after_503,
+        "unanswered": counters.register_timeouts,
+        "calls_answered": counters.answered,
+        "calls_busy": counters.busy,
+        "calls_cancelled": counters.cancelled,
+        "calls_with_repetition": counters.calls_with_retransmission,
+        "repetitions": counters.retransmissions,
         "background_done": traffic.sum_generator_counter("done"),
         "background_resent": traffic.sum_generator_counter("resent"),
         "background_gave_up": traffic.sum_generator_counter("gave_up"),
         "background_refused": traffic.sum_generator_counter("refused"),
         "background_skipped": traffic.sum_generator_counter("skipped"),
         "background_waited": traffic.failed_generator_starts,
-        "merged_invites": tally.merged_request_count,
-        "failures": tally.failures[:50],
-        "failure_count": len(tally.failures),
+        "merged_invites": counters.merged_request_count,
+        "failures": counters.failures[:50],
+        "failure_count": len(counters.failures),
     }
 
 

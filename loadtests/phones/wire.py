@@ -33,8 +33,8 @@ class Packet:
         self.data = data
         head, _, self.body = data.decode("utf-8", "surrogateescape").partition("\r\n\r\n")
         self.start_line, *lines = head.split("\r\n")
-        split = (line.partition(":") for line in lines)
-        self.headers = [(name.strip().lower(), value.strip()) for name, _, value in split]
+        fields = (line.partition(":") for line in lines)
+        self.headers = [(name.strip().lower(), value.strip()) for name, _, value in fields]
         self.status = (
             int(self.start_line.split()[1]) if self.start_line.startswith("SIP/2.0 ") else 0
         )
@@ -46,7 +46,7 @@ class Packet:
 
     def all(self, name: str) -> list[str]:
         """Return all values of a header, given by its full name, in order."""
-        return [value for found, value in self.headers if found == name.lower()]
+        return [value for header_name, value in self.headers if header_name == name.lower()]
 
     def get(self, name: str) -> str:
         """Return the first value of a header, or "" if it is missing."""
@@ -105,18 +105,18 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
     async def open(
         cls, server: tuple[str, int], host: str = "127.0.0.1", port: int = 0
     ) -> SharedPhoneSocket:
-        line = cls(server)
+        phone_socket = cls(server)
         port = port or free_port()
         await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: line, local_addr=(host, port)
+            lambda: phone_socket, local_addr=(host, port)
         )
-        line.address = f"{host}:{port}"
-        return line
+        phone_socket.address = f"{host}:{port}"
+        return phone_socket
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.DatagramTransport, transport)
-        own = transport.get_extra_info("socket")
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
+        sock = transport.get_extra_info("socket")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
 
     def datagram_received(self, data: bytes, addr: tuple[str | object, int]) -> None:
         packet = Packet(data)
@@ -212,8 +212,8 @@ class UacTransaction:
             request_text,
             destination,
         )
-        sent = Packet(request_text.encode())
-        self.branch_and_method = sent.branch, sent.method
+        request = Packet(request_text.encode())
+        self.branch_and_method = request.branch, request.method
         self.responses: asyncio.Queue[Packet] = asyncio.Queue()
         self.retransmissions = 0
 
@@ -331,13 +331,13 @@ def build_cancel_or_failure_ack(
     phone_socket: HasLocalAddress, method: str, invite: str, to: str = ""
 ) -> str:
     """Build a CANCEL or non-2xx ACK with the INVITE's branch and URI (§9.1, §17.1.1.3)."""
-    sent = Packet(invite.encode())
-    names = (sent.get("from"), to or sent.get("to"))
-    route = "".join(f"Route: {value}\r\n" for value in sent.all("route"))
-    cseq = int(sent.get("cseq").split()[0])
-    via = sent.get("via")
+    request = Packet(invite.encode())
+    names = (request.get("from"), to or request.get("to"))
+    route = "".join(f"Route: {value}\r\n" for value in request.all("route"))
+    cseq = int(request.get("cseq").split()[0])
+    via = request.get("via")
     return build_request(
-        phone_socket, method, sent.uri, sent.get("call-id"), cseq, *names, route, via=via
+        phone_socket, method, request.uri, request.get("call-id"), cseq, *names, route, via=via
     )
 
 
@@ -380,17 +380,19 @@ class Dialog:
     @classmethod
     def for_caller(cls, invite: str, answer: Packet) -> Dialog:
         """Create the caller's dialog from the INVITE as sent and its 2xx."""
-        sent = Packet(invite.encode())
-        cseq = int(sent.get("cseq").split()[0])
-        dialog = cls(sent.get("call-id"), sent.get("from"), sent.get("to"), sent.uri, "", cseq)
+        request = Packet(invite.encode())
+        cseq = int(request.get("cseq").split()[0])
+        dialog = cls(
+            request.get("call-id"), request.get("from"), request.get("to"), request.uri, "", cseq
+        )
         dialog.confirm(answer)
         return dialog
 
     @classmethod
     def for_callee(cls, invite: Packet, tag: str) -> Dialog:
         """Create the callee's dialog from the received INVITE (§12.1.1)."""
-        ours, routes = f"{invite.get('to')};tag={tag}", format_route_headers(invite.route)
-        return cls(invite.get("call-id"), ours, invite.get("from"), invite.target, routes)
+        local_header, routes = f"{invite.get('to')};tag={tag}", format_route_headers(invite.route)
+        return cls(invite.get("call-id"), local_header, invite.get("from"), invite.target, routes)
 
     def confirm(self, answer: Packet) -> None:
         """Set up the dialog from a 2xx (§12.1.2); a later 2xx updates the target (§12.2.1.2)."""

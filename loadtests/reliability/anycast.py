@@ -113,12 +113,12 @@ class AnycastNode(failover.FailoverNode):
 
     def __init__(self, network: NamespaceNetwork, directory: Path, number: int, calls: int) -> None:
         super().__init__(network, directory, number, calls, 0)
-        others = [item for item in network.nodes if item != number]
+        peer_ids = [item for item in network.nodes if item != number]
         settings = SETTINGS.format(
             id=number,
             own=node_static_address(number),
             peers=", ".join(
-                f'{item} = "tcp://{node_static_address(item)}:6300"' for item in others
+                f'{item} = "tcp://{node_static_address(item)}:6300"' for item in peer_ids
             ),
             virtual=VIRTUAL_IP,
             domain=DOMAIN,
@@ -151,15 +151,15 @@ class RoutedPhoneSocket(SharedPhoneSocket):
     @classmethod
     async def open_via_router(cls, router: RandomNodeRouter) -> RoutedPhoneSocket:
         """Open a socket that sends through `router`."""
-        line = await cls.open((VIRTUAL_IP, 5060), PHONES_IP)
-        assert isinstance(line, RoutedPhoneSocket)
-        line.router = router
-        return line
+        phone_socket = await cls.open((VIRTUAL_IP, 5060), PHONES_IP)
+        assert isinstance(phone_socket, RoutedPhoneSocket)
+        phone_socket.router = router
+        return phone_socket
 
     def send(self, text: str, destination: tuple[str, int] | None = None) -> None:
         if self.transport is not None:
-            own = self.transport.get_extra_info("socket")
-            own.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.pick_node(text))
+            sock = self.transport.get_extra_info("socket")
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.pick_node(text))
         super().send(text, destination)
 
 
@@ -167,18 +167,18 @@ class RoutedPhoneSocket(SharedPhoneSocket):
 async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
     """Keep a node frozen most of the time for the duration of the context."""
 
-    async def take_turns() -> None:
+    async def freeze_and_thaw() -> None:
         while True:
             node.freeze()
             await asyncio.sleep(SLOW_NODE_FREEZE_DURATION_S)
             node.thaw()
             await asyncio.sleep(SLOW_NODE_RUN_DURATION_S)
 
-    turns = asyncio.ensure_future(take_turns())
+    task = asyncio.ensure_future(freeze_and_thaw())
     try:
         yield
     finally:
-        turns.cancel()
+        task.cancel()
         node.thaw()
 
 
@@ -202,12 +202,12 @@ class AnycastRun:
         """Register the phones and make the test calls, timed so that most are established or
         ringing when a node fails.
         """
-        lines = [
+        sockets = [
             await RoutedPhoneSocket.open_via_router(self.router) for _ in range(2 * SOCKET_COUNT)
         ]
         phones = [
-            FailoverCallee(line, self.counters, self.rng, self.failover_events)
-            for line in lines[:SOCKET_COUNT]
+            FailoverCallee(phone_socket, self.counters, self.rng, self.failover_events)
+            for phone_socket in sockets[:SOCKET_COUNT]
         ]
         users = [
             Registrant(f"callee{i}", registrant.phone_socket, self.counters)
@@ -218,10 +218,15 @@ class AnycastRun:
         self.failover_events.node_about_to_fail.set()
         tasks = []
         for number in range(self.args.calls):
-            to = number % SOCKET_COUNT
+            socket_index = number % SOCKET_COUNT
             kind = CALL_KINDS[number // SOCKET_COUNT % len(CALL_KINDS)]
             self.calls.append(
-                FailoverCall(lines[SOCKET_COUNT + to], users[to].user, kind, phones[to])
+                FailoverCall(
+                    sockets[SOCKET_COUNT + socket_index],
+                    users[socket_index].user,
+                    kind,
+                    phones[socket_index],
+                )
             )
             tasks.append(asyncio.ensure_future(self.calls[-1].run()))
             await asyncio.sleep(1 / self.args.rate)
@@ -229,44 +234,46 @@ class AnycastRun:
         await asyncio.wait(ready_tasks, timeout=32.0)
         await asyncio.sleep(REPLICATION_WAIT_S)
         if self.args.lose:
-            lost = self.nodes.pop()
-            await asyncio.to_thread(lost.kill_all_processes)
-            self.router.reachable_nodes.remove(lost.node_number)  # the router withdraws the route
+            killed_node = self.nodes.pop()
+            await asyncio.to_thread(killed_node.kill_all_processes)
+            self.router.reachable_nodes.remove(
+                killed_node.node_number
+            )  # the router withdraws the route
         self.failover_events.virtual_ip_moved.set()
         self.failover_events.hang_up_allowed.set()
-        answering = {task for phone in phones for task in phone.tasks}
-        await asyncio.wait([*tasks, *answering], timeout=120)
-        for task in (*tasks, *answering):
+        callee_tasks = {task for phone in phones for task in phone.tasks}
+        await asyncio.wait([*tasks, *callee_tasks], timeout=120)
+        for task in (*tasks, *callee_tasks):
             task.cancel()
-        for line in lines:
-            line.close()
+        for phone_socket in sockets:
+            phone_socket.close()
 
     def retransmitted_calls(self) -> dict[str, list[str]]:
         """Return the calls that needed retransmissions, split by whether they used the last
         node.
         """
-        slow = self.nodes[-1].node_number
-        found: dict[str, list[str]] = {"for it": [], "for others": []}
+        slow_node = self.nodes[-1].node_number
+        groups: dict[str, list[str]] = {"for it": [], "for others": []}
         for call in self.calls:
             if call.has_retransmitted:
-                has_part = slow in self.router.used_nodes_by_call_id[call.call_id]
-                found["for it" if has_part else "for others"].append(call.call_id)
-        return found
+                used_slow_node = slow_node in self.router.used_nodes_by_call_id[call.call_id]
+                groups["for it" if used_slow_node else "for others"].append(call.call_id)
+        return groups
 
     def read_cdrs(self) -> list[dict[str, Any]]:
         """Return the CDRs of all nodes."""
-        return [line for node in self.nodes for line in node.read_cdrs()]
+        return [cdr for node in self.nodes for cdr in node.read_cdrs()]
 
     def calls_with_cdr(self) -> set[str]:
         """Return the Call-IDs that have a CDR."""
-        return {line["call_id"] for line in self.read_cdrs()}
+        return {cdr["call_id"] for cdr in self.read_cdrs()}
 
     def calls_with_wrong_cdrs(self) -> list[tuple[object, ...]]:
         """Return the calls that do not have exactly one CDR with the expected end reason."""
         wait_until(lambda: len(self.calls_with_cdr()) == len(self.calls), 60.0, 0.25)
         time.sleep(1.0)  # give duplicates time to appear
-        count = Counter(line["call_id"] for line in self.read_cdrs())
-        outcomes = {line["call_id"]: (line["reason"], line["code"]) for line in self.read_cdrs()}
+        count = Counter(cdr["call_id"] for cdr in self.read_cdrs())
+        outcomes = {cdr["call_id"]: (cdr["reason"], cdr["code"]) for cdr in self.read_cdrs()}
         return [
             (call.call_id, count[call.call_id], outcomes.get(call.call_id))
             for call in self.calls
@@ -297,30 +304,32 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             run = AnycastRun(list(nodes), args)
             with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls_with_slow_node() if args.slow else run.run_calls())
-            wrong = run.calls_with_wrong_cdrs()
-            left = {node.node_number: node.dialog_counts() for node in run.nodes}
+            wrong_cdrs = run.calls_with_wrong_cdrs()
+            leftovers = {node.node_number: node.dialog_counts() for node in run.nodes}
             errors = sum(node.log.count("internal error") for node in nodes)
         finally:
             for node in nodes:
                 node.kill_all_processes()
     failures = run.counters.failures
-    ended = run.counters.answered + run.counters.cancelled
+    ended_count = run.counters.answered + run.counters.cancelled
     report = {
         "seed": args.seed,
         "nodes": args.nodes,
         "calls": args.calls,
-        "ended": ended,
-        "left": left,
+        "ended": ended_count,
+        "left": leftovers,
         "repeated": run.retransmitted_calls(),
-        "wrong": wrong[:20],
+        "wrong": wrong_cdrs[:20],
         "internal_errors": errors,
         "failures": failures[:20],
     }
-    counted = any(
-        counts["active"] or counts["early"] or counts["profile"] for counts in left.values()
+    has_leftovers = any(
+        counts["active"] or counts["early"] or counts["profile"] for counts in leftovers.values()
     )
-    waited = args.slow and report["repeated"]["for others"]
-    return report, not (wrong or counted or errors or failures or waited) and ended == args.calls
+    others_delayed = args.slow and report["repeated"]["for others"]
+    return report, not (
+        wrong_cdrs or has_leftovers or errors or failures or others_delayed
+    ) and ended_count == args.calls
 
 
 if __name__ == "__main__":

@@ -130,9 +130,9 @@ class AnycastPhone(Phone):
         not know of the call yet.
         """
         while (data := self.receive_raw(0.0)) is not None:
-            got, invite = Packet(data), self.cancelled_invite
-            if got.status == 487 and f"Call-ID: {got.get('call-id')}\r\n" in invite:
-                self.ack_failure(invite, got)
+            packet, invite = Packet(data), self.cancelled_invite
+            if packet.status == 487 and f"Call-ID: {packet.get('call-id')}\r\n" in invite:
+                self.ack_failure(invite, packet)
 
     def build_register(self, authorization: str) -> str:
         """Build a REGISTER with the given Authorization header."""
@@ -157,9 +157,9 @@ class AnycastPhone(Phone):
         if not self.invite_credentials.challenge:
             text = self.invite(user)
             self.send(text)
-            answer = self.expect(407, "INVITE")
-            self.ack_failure(text, answer)
-            assert self.invite_credentials.store_challenge(answer)
+            challenge = self.expect(407, "INVITE")
+            self.ack_failure(text, challenge)
+            assert self.invite_credentials.store_challenge(challenge)
         headers += self.invite_credentials.authorization_header(
             "INVITE", f"sip:{user}@{DOMAIN}", "once"
         )
@@ -171,8 +171,10 @@ class AnycastPhone(Phone):
 class ScenarioRound:
     """One pass through all call scenarios, with its own phones."""
 
-    def __init__(self, router: SimulatedAnycastRouter, around: AnycastServers, number: int) -> None:
-        self.nodes, self.received_pushes = around.nodes, around.received_pushes
+    def __init__(
+        self, router: SimulatedAnycastRouter, servers: AnycastServers, number: int
+    ) -> None:
+        self.nodes, self.received_pushes = servers.nodes, servers.received_pushes
         self.callee = f"bob{number}"
         self.alice = AnycastPhone(f"alice{number}", router)
         self.bob, self.bob_desk_phone = (AnycastPhone(self.callee, router) for _ in range(2))
@@ -186,12 +188,12 @@ class ScenarioRound:
     def check_nonce_sharing(self) -> None:
         """Check that a nonce is valid on every node, and each nonce count only once in total."""
         for phone in (self.alice, self.bob, self.bob_desk_phone):
-            used = phone.register_with_digest()
+            authorization = phone.register_with_digest()
             phone.register_with_digest(times=2)
             for _ in self.nodes:
-                phone.send(phone.build_register(used))
-                refused = phone.expect(401, "REGISTER")
-                assert "stale=true" in refused.get("www-authenticate"), refused.data
+                phone.send(phone.build_register(authorization))
+                challenge = phone.expect(401, "REGISTER")
+                assert "stale=true" in challenge.get("www-authenticate"), challenge.data
         self.wait_for_bindings_replicated(self.callee, 2)
 
     def wait_for_bindings_replicated(self, user: str, phones: int) -> None:
@@ -226,11 +228,14 @@ class ScenarioRound:
         self.bob_desk_phone.respond(second_invite, 200, "OK", tag=tag, body=SDP)
         answer = self.alice.expect(200, "INVITE")
         self.expect_cancel(self.bob, first_invite)
-        dialog, other = Dialog.for_caller(text, answer), Dialog.for_callee(second_invite, tag)
+        dialog, callee_dialog = (
+            Dialog.for_caller(text, answer),
+            Dialog.for_callee(second_invite, tag),
+        )
         self.alice.send(dialog.request(self.alice, "ACK", via=self.alice.via()))
         self.bob_desk_phone.expect(method="ACK")
         self.send_reinvites(self.alice, dialog, self.bob_desk_phone)
-        self.send_reinvites(self.bob_desk_phone, other, self.alice)
+        self.send_reinvites(self.bob_desk_phone, callee_dialog, self.alice)
         hang_up(self.alice, self.alice, self.bob_desk_phone, (text, second_invite, answer))
 
     def send_reinvites(self, sender: Phone, dialog: Dialog, receiver: Phone) -> None:
@@ -248,11 +253,11 @@ class ScenarioRound:
                 sender.expect(200, "CANCEL")
                 receiver.respond(receiver.expect(method="CANCEL"), 200, "OK")
             receiver.respond(packet, status, reason, body=SDP if status == 200 else "")
-            answer = sender.expect(status, "INVITE")
+            response = sender.expect(status, "INVITE")
             if status == 200:
                 sender.send(dialog.request(sender, "ACK", via=sender.via()))
             else:
-                sender.ack_failure(text, answer)
+                sender.ack_failure(text, response)
             receiver.expect(method="ACK")
 
     def check_cancel(self) -> None:
@@ -270,24 +275,26 @@ class ScenarioRound:
 
     def check_prack(self) -> None:
         """Make a call with a reliable provisional response and PRACK."""
-        text, (packet, other) = self.call_and_receive_invites(
+        text, (packet, other_packet) = self.call_and_receive_invites(
             self.bob, self.bob_desk_phone, headers="Supported: 100rel\r\n"
         )
-        self.bob_desk_phone.respond(other, 180, "Ringing")
+        self.bob_desk_phone.respond(other_packet, 180, "Ringing")
         self.alice.expect(180, "INVITE")
-        reliable = "Require: 100rel\r\nRSeq: 7\r\n"
-        self.bob.respond(packet, 183, "Session Progress", body=SDP, headers=reliable)
+        reliable_headers = "Require: 100rel\r\nRSeq: 7\r\n"
+        self.bob.respond(packet, 183, "Session Progress", body=SDP, headers=reliable_headers)
         progress = self.alice.expect(183, "INVITE")
-        early = Dialog.for_caller(text, progress)
-        rack = f"RAck: 7 {early.cseq} INVITE\r\n"
+        early_dialog = Dialog.for_caller(text, progress)
+        rack = f"RAck: 7 {early_dialog.cseq} INVITE\r\n"
         via = self.alice.via()
-        self.alice.send(early.request(self.alice, "PRACK", early.cseq + 1, rack, via=via))
+        self.alice.send(
+            early_dialog.request(self.alice, "PRACK", early_dialog.cseq + 1, rack, via=via)
+        )
         self.bob.respond(self.bob.expect(method="PRACK"), 200, "OK")
         self.alice.expect(200, "PRACK")
         self.bob.respond(packet, 200, "OK")
         answer = self.alice.expect(200, "INVITE")
-        self.expect_cancel(self.bob_desk_phone, other)
-        self.alice.send(early.request(self.alice, "ACK", via=self.alice.via()))
+        self.expect_cancel(self.bob_desk_phone, other_packet)
+        self.alice.send(early_dialog.request(self.alice, "ACK", via=self.alice.via()))
         self.bob.expect(method="ACK")
         self.expected_cdrs[packet.get("call-id")] = ("Upstream BYE", 200)
         hang_up(self.bob, self.alice, self.bob, (text, packet, answer))
@@ -295,8 +302,8 @@ class ScenarioRound:
     def call_with_push(self) -> None:
         """Call a suspended app, which gets a push notification and registers from a new port."""
         for app in (self.suspended_mobile_app, self.woken_mobile_app):
-            push = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
-            app.contact = f"<sip:{app.user}@{app.address};{push}>;+sip.pnsreg"
+            push_params = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
+            app.contact = f"<sip:{app.user}@{app.address};{push_params}>;+sip.pnsreg"
         self.suspended_mobile_app.register_with_digest()
         self.wait_for_bindings_replicated(self.suspended_mobile_app.user, 1)
         self.suspended_mobile_app.sock.close()
@@ -317,23 +324,23 @@ class ScenarioRound:
         alice, text = self.alice, self.alice.invite(self.callee, POLICY_DELAY_TRIGGER_HEADER)
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
-        alice.router.skipped_node, began = alice.router.last_picked_node, time.monotonic()
+        alice.router.skipped_node, started_at = alice.router.last_picked_node, time.monotonic()
         alice.cancel(text)
         if packet := self.bob.receive_matching(
-            lambda got: got.get("call-id") == call, MIN_CANCEL_DELAY_S
+            lambda message: message.get("call-id") == call, MIN_CANCEL_DELAY_S
         ):
             assert packet.method == "CANCEL", packet.data
-            assert time.monotonic() - began >= MIN_CANCEL_DELAY_S, "it has not waited for news"
+            assert time.monotonic() - started_at >= MIN_CANCEL_DELAY_S, "it has not waited for news"
         self.bob.cancelled_call_id = self.bob_desk_phone.cancelled_call_id = call
 
-        def is_final(got: Packet) -> bool:
-            return got.status >= 200 and got.get("call-id") == call
+        def is_final(message: Packet) -> bool:
+            return message.status >= 200 and message.get("call-id") == call
 
-        while not (end := alice.receive_matching(is_final, T1)):
-            assert time.monotonic() - began < WAIT_TIMEOUT_S, "the CANCEL is not answered"
+        while not (final := alice.receive_matching(is_final, T1)):
+            assert time.monotonic() - started_at < WAIT_TIMEOUT_S, "the CANCEL is not answered"
             alice.cancel(text)  # retransmit until a response arrives
-        assert (end.status, end.method) == (200, "CANCEL"), end.data
-        alice.seen_datagrams.add(end.data)
+        assert (final.status, final.method) == (200, "CANCEL"), final.data
+        alice.seen_datagrams.add(final.data)
         alice.router.skipped_node = 0
         alice.ack_failure(text, alice.expect(487, "INVITE"))
         alice.cancelled_invite = text
@@ -348,10 +355,10 @@ class ScenarioRound:
         while self.alice.router.last_picked_node == last_node:
             self.alice.send(text)
         for phone in (self.bob, self.bob_desk_phone):
-            first = phone.expect(method="MESSAGE")
-            phone.respond(first, 200, "OK")
+            first_copy = phone.expect(method="MESSAGE")
+            phone.respond(first_copy, 200, "OK")
             phone.expect(method="MESSAGE")
-            phone.respond(first, 200, "OK")
+            phone.respond(first_copy, 200, "OK")
         self.alice.expect(200, "MESSAGE")
 
     def run_scenarios(self) -> str:
@@ -398,10 +405,10 @@ def find_late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
     for _ in range(RETRANSMISSION_CHECK_COUNT):
         for phone in phones.values():
             phone.discard_received()
-        late, _, _ = select.select(list(phones), [], [], 1.1 * T2)
-        if not late:
+        readable, _, _ = select.select(list(phones), [], [], 1.1 * T2)
+        if not readable:
             return []
-    return [f"repeated to {phones[sock].user}: {sock.recv(65_535)!r}" for sock in late]
+    return [f"repeated to {phones[sock].user}: {sock.recv(65_535)!r}" for sock in readable]
 
 
 def find_wrong_cdrs(
@@ -410,12 +417,12 @@ def find_wrong_cdrs(
     """Return [] if each call has exactly its expected CDR, else the actual and expected CDRs."""
 
     def records() -> list[tuple[str, tuple[str, int]]]:
-        lines = [line for node in nodes for line in node.read_cdrs()]
-        return sorted((line["call_id"], (line["reason"], line["code"])) for line in lines)
+        lines = [cdr for node in nodes for cdr in node.read_cdrs()]
+        return sorted((cdr["call_id"], (cdr["reason"], cdr["code"])) for cdr in lines)
 
     wait_until(lambda: len(records()) >= len(expected_cdrs), 30.0, 0.1)
-    due = sorted(expected_cdrs.items())
-    return [] if records() == due else [records(), due]
+    expected = sorted(expected_cdrs.items())
+    return [] if records() == expected else [records(), expected]
 
 
 class AnycastServers:
@@ -429,9 +436,9 @@ class AnycastServers:
             if shutil.which("rtpengine"):
                 self.rtpengine = stack.enter_context(Rtpengine(directory, PHONES_IP))
         self.received_pushes = service.received_pushes
-        engines = [self.rtpengine.address] if self.rtpengine else []
-        self.settings = SETTINGS.format(push=service.url, engines=json.dumps(engines))
-        self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if engines else "pass")
+        relays = [self.rtpengine.address] if self.rtpengine else []
+        self.settings = SETTINGS.format(push=service.url, engines=json.dumps(relays))
+        self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if relays else "pass")
         self.nodes = [self.create_node(directory / str(number), number) for number in network.nodes]
 
     def create_node(self, directory: Path, node_number: int) -> anycast.AnycastNode:
@@ -452,19 +459,24 @@ class AnycastServers:
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     with anycast.AnycastNetwork(args.nodes) as network, ExitStack() as stack:
-        around = AnycastServers(network, directory, stack)
-        nodes = around.nodes
+        servers = AnycastServers(network, directory, stack)
+        nodes = servers.nodes
         try:
             anycast.start_all_nodes(nodes)
-            failures, wrong = run_rounds(around, args)
-            if not wait_until(around.is_media_relay_idle, 20.0, 0.1):
+            failures, wrong_cdrs = run_rounds(servers, args)
+            if not wait_until(servers.is_media_relay_idle, 20.0, 0.1):
                 failures.append("media goes on after the calls")
             errors = sum(node.count_tracebacks() for node in nodes)
         finally:
             for node in nodes:
                 node.kill_all_processes()
-    report = {"seed": args.seed, "failures": failures, "wrong": wrong, "internal_errors": errors}
-    return report, not (failures or wrong or errors)
+    report = {
+        "seed": args.seed,
+        "failures": failures,
+        "wrong": wrong_cdrs,
+        "internal_errors": errors,
+    }
+    return report, not (failures or wrong_cdrs or errors)
 
 
 def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[str], list[object]]:

@@ -55,9 +55,9 @@ class CumulativeBlfTracker(blf.BlfTracker):
         ones.
         """
         now = time.monotonic()
-        lasting = [now - since for _, since in self.phones_with_stale_blf.values()]
+        ongoing_s = [now - since for _, since in self.phones_with_stale_blf.values()]
         return max(
-            [ms / 1_000 for ms in self.latencies_ms[first_sample_index:]] + lasting, default=0.0
+            [ms / 1_000 for ms in self.latencies_ms[first_sample_index:]] + ongoing_s, default=0.0
         )
 
 
@@ -91,22 +91,22 @@ class BlfFaultRun(blf.BlfRun):
         ]
         # until calls are starting and ending steadily
         await asyncio.sleep(self.ring_s + self.talk_s)
-        for name, die in faults:
+        for name, kill in faults:
             if self.args.only in ("", name):
-                await self.inject_fault(name, die)
+                await self.inject_fault(name, kill)
         self.is_finished = True
         await asyncio.wait_for(calls, BLF_CONVERGENCE_TIMEOUT_S)
 
     def on_notify(self, phone_socket: SharedPhoneSocket, packet: Packet) -> None:
         """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
-        call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
-        if packet.status or number >= self.last_cseq_by_subscription.get(call, 0):
-            self.last_cseq_by_subscription[call] = number
+        call, cseq = packet.get("call-id"), int(packet.get("cseq").split()[0])
+        if packet.status or cseq >= self.last_cseq_by_subscription.get(call, 0):
+            self.last_cseq_by_subscription[call] = cseq
             super().on_notify(phone_socket, packet)
 
     async def inject_fault(self, fault_name: str, inject: Callable[[], None]) -> None:
         """Inject a fault, wait, and record the longest time that BLF state was stale."""
-        first = len(self.blf_tracker.latencies_ms)
+        first_sample = len(self.blf_tracker.latencies_ms)
         if fault_name == "node":
             # block the event loop, so that no phone sends until the node is gone
             time.sleep(REPLICATION_WAIT_S)
@@ -114,7 +114,7 @@ class BlfFaultRun(blf.BlfRun):
         await asyncio.to_thread(inject)
         await asyncio.sleep(self.args.pause)
         self.longest_stale_blf_s_by_fault[fault_name] = round(
-            self.blf_tracker.longest_stale_time_s(first), 2
+            self.blf_tracker.longest_stale_time_s(first_sample), 2
         )
 
     def kill_and_restart_first_node(self) -> None:
@@ -147,21 +147,25 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
             with network.in_namespace(PHONES_NAMESPACE):
                 run = BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
-            internal = sum(node.log.count("internal error") for node in nodes)
-    lit = sum(state != blf.IDLE_STATE for state in run.blf_tracker.state_by_watcher)
+            internal_errors = sum(node.log.count("internal error") for node in nodes)
+    non_idle_count = sum(state != blf.IDLE_STATE for state in run.blf_tracker.state_by_watcher)
     failures = run.counters.failures
     report = {
         "calls": run.counters.answered,
         "notified": run.blf_tracker.notify_count,
         "longest_s": run.longest_stale_blf_s_by_fault,
-        "lit": lit,
+        "lit": non_idle_count,
         "wrong": len(run.blf_tracker.phones_with_stale_blf),
-        "internal_errors": internal,
+        "internal_errors": internal_errors,
         "failures": failures[:10],
     }
-    late = max(run.longest_stale_blf_s_by_fault.values()) > args.bar
+    too_slow = max(run.longest_stale_blf_s_by_fault.values()) > args.bar
     return report, not (
-        late or lit or run.blf_tracker.phones_with_stale_blf or internal or failures
+        too_slow
+        or non_idle_count
+        or run.blf_tracker.phones_with_stale_blf
+        or internal_errors
+        or failures
     )
 
 

@@ -190,7 +190,7 @@ class CallEndingsRun:
 
     async def run_calls(self) -> None:
         address = (self.server.host, self.server.port)
-        lines = [await SharedPhoneSocket.open(address) for _ in range(16)]
+        sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
         release = asyncio.Event()
         callees = [
             ScriptedCallee(
@@ -213,22 +213,24 @@ class CallEndingsRun:
         tasks = []
         for number in range(self.args.calls):
             kind = self.rng.choices(kinds, weights)[0]
-            to = number % 16
-            call = ScriptedOutgoingCall(lines[to], users[to].user, kind, callees[to])
+            socket_index = number % 16
+            call = ScriptedOutgoingCall(
+                sockets[socket_index], users[socket_index].user, kind, callees[socket_index]
+            )
             self.calls.append(call)
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
         await asyncio.sleep(1.5)
         await asyncio.to_thread(self.record_peak_dialog_counts)
         release.set()
-        answering = {task for callee in callees for task in callee.tasks}
-        await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 120)
-        for task in [*tasks, *answering]:
+        callee_tasks = {task for callee in callees for task in callee.tasks}
+        await asyncio.wait([*tasks, *callee_tasks], timeout=self.args.lifetime + 120)
+        for task in [*tasks, *callee_tasks]:
             task.cancel()
         killer.cancel()
         await asyncio.sleep(1.0)
-        for line in lines + [callee.phone_socket for callee in callees]:
-            line.close()
+        for phone_socket in sockets + [callee.phone_socket for callee in callees]:
+            phone_socket.close()
 
     def record_peak_dialog_counts(self) -> None:
         """Record the dialog and profile counts while all calls are up."""
@@ -241,9 +243,9 @@ class CallEndingsRun:
         """Kill workers one at a time, each only after the previous one has been replaced."""
         while self.killed_workers < self.args.kills:
             await asyncio.sleep(self.rng.uniform(0.02, 2 * self.args.pause))
-            alive = self.server.worker_pids()
-            if len(alive) == self.server.workers:
-                os.kill(self.rng.choice(alive), signal.SIGKILL)
+            worker_pids = self.server.worker_pids()
+            if len(worker_pids) == self.server.workers:
+                os.kill(self.rng.choice(worker_pids), signal.SIGKILL)
                 self.killed_workers += 1
 
 
@@ -264,26 +266,26 @@ def audit_dialogs_and_cdrs(
     while time.monotonic() < deadline and len(read_cdrs(directory)) < len(run.calls):
         time.sleep(0.5)
     time.sleep(1.0)  # give duplicates time to appear
-    lines = read_cdrs(directory)
-    by_call = Counter(line["call_id"] for line in lines)
-    reasons = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
-    wrong = []
+    cdrs = read_cdrs(directory)
+    by_call = Counter(cdr["call_id"] for cdr in cdrs)
+    reasons = {cdr["call_id"]: (cdr["reason"], cdr["code"]) for cdr in cdrs}
+    wrong_cdrs = []
     for call in run.calls:
         ending = ENDING_BY_CALL_KIND[call.kind]
-        found = reasons.get(call.call_id)
-        if by_call[call.call_id] != 1 or found != (ending.cdr_reason, ending.cdr_code):
-            wrong.append((call.call_id, by_call[call.call_id], found))
+        actual = reasons.get(call.call_id)
+        if by_call[call.call_id] != 1 or actual != (ending.cdr_reason, ending.cdr_code):
+            wrong_cdrs.append((call.call_id, by_call[call.call_id], actual))
     statistics = server.statistics("dialog:active_dialogs", "dialog:early_dialogs")
     return {
         "left": server.ctl("dlg_list")["count"],
         "gauges": statistics,
         "profile": server.ctl("profile_get_size", profile="all")["Profile"]["count"],
         "values": [row for row in server.ctl("profile_get_values", profile="kind") if row["count"]],
-        "records": len(lines),
-        "carried": sum("media" in line for line in lines),
-        "dids": len({line["did"] for line in lines}),
-        "wrong": wrong[:20],
-        "wrong_count": len(wrong),
+        "records": len(cdrs),
+        "carried": sum("media" in cdr for cdr in cdrs),
+        "dids": len({cdr["did"] for cdr in cdrs}),
+        "wrong": wrong_cdrs[:20],
+        "wrong_count": len(wrong_cdrs),
         "endings": Counter(call.kind for call in run.calls),
     }
 
@@ -292,48 +294,48 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text(POLICY.replace("LIFETIME", str(args.lifetime)))
     settings, streams = SETTINGS, []
-    began = time.monotonic()
+    started_at = time.monotonic()
     with ExitStack() as stack:
         if args.media:
-            engine = stack.enter_context(Rtpengine(directory))
-            settings += f'[media]\nrtpengine = ["{engine.address}"]\n'
+            rtpengine = stack.enter_context(Rtpengine(directory))
+            settings += f'[media]\nrtpengine = ["{rtpengine.address}"]\n'
         server = stack.enter_context(Sipherd(directory, settings=settings))
         run = CallEndingsRun(server, args)
         asyncio.run(run.run_calls())
-        found = audit_dialogs_and_cdrs(run, directory)
+        audit = audit_dialogs_and_cdrs(run, directory)
         if args.media:
-            streams = engine.active_call_ids()
-        counted = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")
-        check = server.run_table_check()
+            streams = rtpengine.active_call_ids()
+        statistics = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")
+        table_check = server.run_table_check()
     report = {
         "seed": args.seed,
         "calls": args.calls,
         "kills": run.killed_workers,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         "peak": run.peak_dialog_counts,
         "streams_left": len(streams),
-        **found,
-        "statistics": counted,
-        "table_clean": check.returncode == 0,
+        **audit,
+        "statistics": statistics,
+        "table_clean": table_check.returncode == 0,
         "failures": run.counters.failures[:20],
         "failure_count": len(run.counters.failures),
     }
-    nothing_left = not (
-        found["left"] or any(found["gauges"].values()) or found["profile"] or found["values"]
+    is_clean = not (
+        audit["left"] or any(audit["gauges"].values()) or audit["profile"] or audit["values"]
     )
-    good = (
-        nothing_left
+    passed = (
+        is_clean
         and not streams
-        and bool(found["carried"]) == args.media
-        and found["records"] == found["dids"] == args.calls
-        and not found["wrong_count"]
+        and bool(audit["carried"]) == args.media
+        and audit["records"] == audit["dids"] == args.calls
+        and not audit["wrong_count"]
         and not run.counters.failures
-        and check.returncode == 0
+        and table_check.returncode == 0
     )
-    return report, good
+    return report, passed
 
 
-def parse_arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*argv: str) -> argparse.Namespace:
     """Parse the command line."""
     parser = build_option_parser(
         __doc__,
@@ -349,7 +351,7 @@ def parse_arguments(*words: str) -> argparse.Namespace:
     parser.add_argument(
         "--endings", default=",".join(ENDING_BY_CALL_KIND), help="which kinds of call"
     )
-    args = parser.parse_args(words)
+    args = parser.parse_args(argv)
     if (
         args.kills
     ):  # a silent call whose worker is killed after the 100 lasts until Setup Timeout (5 minutes)

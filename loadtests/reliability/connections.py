@@ -96,9 +96,9 @@ class TlsPhone:
         self.writer.write(
             build_register_for_transport(self, f"s{self.number}", "TLS", self.cseq).encode()
         )
-        answer = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), WAIT_TIMEOUT_S)
-        if not answer.startswith(b"SIP/2.0 200"):
-            raise AssertionError(answer.decode(errors="replace"))
+        response = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), WAIT_TIMEOUT_S)
+        if not response.startswith(b"SIP/2.0 200"):
+            raise AssertionError(response.decode(errors="replace"))
         return time.perf_counter() - started_at
 
     async def register_with_retries(
@@ -131,14 +131,14 @@ class TlsPhone:
 
 async def connect_and_register(phones: list[TlsPhone]) -> None:
     """Connect and register all phones, with limited concurrency."""
-    context, turn = insecure_tls_context(), asyncio.Semaphore(CONCURRENT_HANDSHAKES)
+    context, semaphore = insecure_tls_context(), asyncio.Semaphore(CONCURRENT_HANDSHAKES)
 
-    async def one(phone: TlsPhone) -> None:
-        async with turn:
+    async def connect_one(phone: TlsPhone) -> None:
+        async with semaphore:
             await phone.connect(context)
             await phone.register()
 
-    await asyncio.gather(*map(one, phones))
+    await asyncio.gather(*map(connect_one, phones))
 
 
 def stream_process_memory_bytes(server: Sipherd) -> int:
@@ -148,47 +148,56 @@ def stream_process_memory_bytes(server: Sipherd) -> int:
 
 async def wait_for_count(server: Sipherd, read_count: Callable[[], int], min_count: int) -> None:
     deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while (found := read_count()) < min_count:
+    while (count := read_count()) < min_count:
         if time.monotonic() > deadline:
-            raise AssertionError(f"{found} came, not {min_count}:\n{server.log[-2_000:]}")
+            raise AssertionError(f"{count} came, not {min_count}:\n{server.log[-2_000:]}")
         await asyncio.sleep(0.02)
 
 
 async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     phones = [TlsPhone(number, port) for number in range(args.phones)]
     await connect_and_register(phones)
-    idle = stream_process_memory_bytes(server)
+    idle_memory = stream_process_memory_bytes(server)
 
-    def done(name: str) -> int:  # uses counters, because the log is rate-limited
+    def read_counter(name: str) -> int:  # uses counters, because the log is rate-limited
         return server.statistics(name)[f"sipherd:{name}"]
 
-    before, started_at, worked = 0, time.monotonic(), processes.tree_cpu_seconds(server.pid)
+    memory_before, started_at, cpu_before = (
+        0,
+        time.monotonic(),
+        processes.tree_cpu_seconds(server.pid),
+    )
     number = 0
     while number < args.times and time.monotonic() - started_at < 60 * args.minutes:
         number += 1
         if number % RELOADS_PER_CERTIFICATE_RENEWAL == 0:
             generate_certificate(server.directory)
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
-        await wait_for_count(server, partial(done, "reloads"), number)
+        await wait_for_count(server, partial(read_counter, "reloads"), number)
         # measure after the first reload, whose memory is never freed
-        before = before or stream_process_memory_bytes(server)
-    took, worked = time.monotonic() - started_at, processes.tree_cpu_seconds(server.pid) - worked
-    after = stream_process_memory_bytes(server)
+        memory_before = memory_before or stream_process_memory_bytes(server)
+    elapsed_s, cpu_before = (
+        time.monotonic() - started_at,
+        processes.tree_cpu_seconds(server.pid) - cpu_before,
+    )
+    memory_after = stream_process_memory_bytes(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
-    await wait_for_count(server, partial(done, "upgrades"), 1)
+    await wait_for_count(server, partial(read_counter, "upgrades"), 1)
     await asyncio.sleep(1)
-    closed = sum(not phone.is_connected for phone in phones)
-    answered = await asyncio.gather(*(phone.register() for phone in phones[:: args.phones // 100]))
+    closed_count = sum(not phone.is_connected for phone in phones)
+    response_times = await asyncio.gather(
+        *(phone.register() for phone in phones[:: args.phones // 100])
+    )
     return {
         "connections": args.phones,
         "reloads": number,
-        "ms_per_reload": round(1_000 * took / number),
-        "processor_ms_per_reload": round(1_000 * worked / number),
-        "closed": closed,
-        "answered_after_upgrade": len(answered),
-        "bytes_per_phone": idle // args.phones,
-        "memory_grew": round(after / max(before, 1), 3),
-        "ok": closed == 0 and after <= before * MAX_MEMORY_GROWTH_FACTOR,
+        "ms_per_reload": round(1_000 * elapsed_s / number),
+        "processor_ms_per_reload": round(1_000 * cpu_before / number),
+        "closed": closed_count,
+        "answered_after_upgrade": len(response_times),
+        "bytes_per_phone": idle_memory // args.phones,
+        "memory_grew": round(memory_after / max(memory_before, 1), 3),
+        "ok": closed_count == 0 and memory_after <= memory_before * MAX_MEMORY_GROWTH_FACTOR,
     }
 
 
@@ -196,13 +205,16 @@ def run_connection_storm_phones(port: int, first_phone_number: int, count: int) 
     """Connect and register a share of the connection storm's TLS phones in this process; return the
     number of connection resets.
     """
-    waits = itertools.cycle((0.5, 5.0))
+    retry_delays = itertools.cycle((0.5, 5.0))
 
-    async def come() -> None:
-        context, turn = insecure_tls_context(), asyncio.Semaphore(CONCURRENT_HANDSHAKES_PER_PROCESS)
+    async def connect_one() -> None:
+        context, semaphore = (
+            insecure_tls_context(),
+            asyncio.Semaphore(CONCURRENT_HANDSHAKES_PER_PROCESS),
+        )
         await asyncio.gather(
             *(
-                phone.register_with_retries(context, next(waits), turn)
+                phone.register_with_retries(context, next(retry_delays), semaphore)
                 for phone in _connection_storm_phones
             )
         )
@@ -210,16 +222,19 @@ def run_connection_storm_phones(port: int, first_phone_number: int, count: int) 
     _connection_storm_phones.extend(
         TlsPhone(first_phone_number + number, port) for number in range(count)
     )
-    asyncio.run(come())
+    asyncio.run(connect_one())
     return sum(phone.connection_reset_count for phone in _connection_storm_phones)
 
 
 async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
-    trial = [TlsPhone(args.phones + number, port) for number in range(500)]
+    probe_phones = [TlsPhone(args.phones + number, port) for number in range(500)]
     started_at = time.monotonic()
-    await connect_and_register(trial)
-    rate = len(trial) / (time.monotonic() - started_at)
-    share, loop = args.phones // CONNECTION_STORM_PROCESS_COUNT, asyncio.get_running_loop()
+    await connect_and_register(probe_phones)
+    rate = len(probe_phones) / (time.monotonic() - started_at)
+    phones_per_process, loop = (
+        args.phones // CONNECTION_STORM_PROCESS_COUNT,
+        asyncio.get_running_loop(),
+    )
     with ProcessPoolExecutor(
         CONNECTION_STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")
     ) as pool:
@@ -228,43 +243,48 @@ async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.N
             await asyncio.gather(
                 *(
                     loop.run_in_executor(
-                        pool, run_connection_storm_phones, port, share * number, share
+                        pool,
+                        run_connection_storm_phones,
+                        port,
+                        phones_per_process * number,
+                        phones_per_process,
                     )
                     for number in range(CONNECTION_STORM_PROCESS_COUNT)
                 )
             )
         )
-        took = time.monotonic() - started_at
+        elapsed_s = time.monotonic() - started_at
     return {
-        "phones": share * CONNECTION_STORM_PROCESS_COUNT,
-        "seconds": round(took, 1),
+        "phones": phones_per_process * CONNECTION_STORM_PROCESS_COUNT,
+        "seconds": round(elapsed_s, 1),
         "handshakes_per_second_before": round(rate),
         "resets": resets,
-        "ok": resets == 0 and took <= 1.5 * args.phones / rate,
+        "ok": resets == 0 and elapsed_s <= 1.5 * args.phones / rate,
     }
 
 
 async def run_slow_client_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     phones = [TlsPhone(args.phones + number, port) for number in range(200)]
     await connect_and_register(phones)
-    quiet = sorted([await phone.register() for phone in phones])
+    quiet_latencies = sorted([await phone.register() for phone in phones])
     tls_phones = [TlsPhone(number, port) for number in range(args.phones)]
-    hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
+    partial_client_hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
     for number, tls_phone in enumerate(tls_phones):
         await tls_phone.connect(None)
         assert tls_phone.writer is not None
-        tls_phone.writer.write(hello if number % 2 else hello[:1])
+        tls_phone.writer.write(partial_client_hello if number % 2 else partial_client_hello[:1])
     started_at = time.monotonic()
-    busy = sorted([await phone.register() for phone in phones for _ in range(5)])
+    busy_latencies = sorted([await phone.register() for phone in phones for _ in range(5)])
     newcomer = TlsPhone(2 * args.phones, port)
     await newcomer.register_with_retries(insecure_tls_context(), 0.5)
     return {
         "strangers": args.phones,
-        "median_ms_before": round(1_000 * quiet[len(quiet) // 2], 2),
-        "median_ms": round(1_000 * busy[len(busy) // 2], 2),
-        "p99_ms": round(1_000 * busy[len(busy) * 99 // 100], 2),
+        "median_ms_before": round(1_000 * quiet_latencies[len(quiet_latencies) // 2], 2),
+        "median_ms": round(1_000 * busy_latencies[len(busy_latencies) // 2], 2),
+        "p99_ms": round(1_000 * busy_latencies[len(busy_latencies) * 99 // 100], 2),
         "newcomer_s": round(time.monotonic() - started_at, 1),
-        "ok": busy[len(busy) // 2] < 2 * quiet[len(quiet) // 2] + 0.002,
+        "ok": busy_latencies[len(busy_latencies) // 2]
+        < 2 * quiet_latencies[len(quiet_latencies) // 2] + 0.002,
     }
 
 
@@ -273,7 +293,7 @@ async def run_unresponsive_trunk_test(
 ) -> Report:
     phones = [TlsPhone(number, port) for number in range(CONCURRENT_HANDSHAKES)]
     await connect_and_register(phones)
-    before = await measure_register_latency(server, phones)
+    baseline = await measure_register_latency(server, phones)
     with contextlib.ExitStack() as stack:
         trunks = [
             stack.enter_context(blackhole_listener()) for _ in range(UNRESPONSIVE_TRUNK_COUNT)
@@ -289,16 +309,19 @@ async def run_unresponsive_trunk_test(
         await wait_for_count(
             server, lambda: server.log.count("gateway is down"), UNRESPONSIVE_TRUNK_COUNT
         )
-        busy = await measure_register_latency(server, phones)
-    quick = all(
-        now < 2 * then + P99_LATENCY_TOLERANCE_S for then, now in zip(before, busy, strict=True)
+        loaded = await measure_register_latency(server, phones)
+    is_fast = all(
+        loaded_s < 2 * baseline_s + P99_LATENCY_TOLERANCE_S
+        for baseline_s, loaded_s in zip(baseline, loaded, strict=True)
     )
-    words = ("tls_median_ms", "tls_p99_ms", "udp_median_ms", "udp_p99_ms")
+    keys = ("tls_median_ms", "tls_p99_ms", "udp_median_ms", "udp_p99_ms")
     return {
         "trunks": UNRESPONSIVE_TRUNK_COUNT,
-        "before": {word: round(1_000 * item, 2) for word, item in zip(words, before, strict=True)},
-        "meanwhile": {word: round(1_000 * item, 2) for word, item in zip(words, busy, strict=True)},
-        "ok": quick,
+        "before": {word: round(1_000 * item, 2) for word, item in zip(keys, baseline, strict=True)},
+        "meanwhile": {
+            word: round(1_000 * item, 2) for word, item in zip(keys, loaded, strict=True)
+        },
+        "ok": is_fast,
     }
 
 
@@ -309,9 +332,9 @@ def blackhole_listener() -> Iterator[int]:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         port = listener.getsockname()[1]
         for _ in range(2):
-            waiting = stack.enter_context(socket.socket())
-            waiting.setblocking(False)
-            waiting.connect_ex(("127.0.0.1", port))
+            backlog_filler = stack.enter_context(socket.socket())
+            backlog_filler.setblocking(False)
+            backlog_filler.connect_ex(("127.0.0.1", port))
         yield port
 
 
@@ -319,22 +342,27 @@ async def measure_register_latency(
     server: Sipherd, phones: list[TlsPhone]
 ) -> tuple[float, float, float, float]:
     """Return the median and 99th percentile of the REGISTER latency over TLS and over UDP."""
-    times: list[list[float]] = [[], []]
+    latencies: list[list[float]] = [[], []]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect((server.host, server.port))
         sock.setblocking(False)
-        loop, own = asyncio.get_running_loop(), sock.getsockname()[1]
+        loop, local_port = asyncio.get_running_loop(), sock.getsockname()[1]
         for number in range(LATENCY_SAMPLE_COUNT):
-            times[0].append(await phones[number % len(phones)].register())
+            latencies[0].append(await phones[number % len(phones)].register())
             started_at = time.perf_counter()
-            sock.send(build_register("by-udp", own, cseq=number + 1))
-            answer = await asyncio.wait_for(loop.sock_recv(sock, 4_096), WAIT_TIMEOUT_S)
-            assert answer.startswith(b"SIP/2.0 200"), answer
-            times[1].append(time.perf_counter() - started_at)
+            sock.send(build_register("by-udp", local_port, cseq=number + 1))
+            response = await asyncio.wait_for(loop.sock_recv(sock, 4_096), WAIT_TIMEOUT_S)
+            assert response.startswith(b"SIP/2.0 200"), response
+            latencies[1].append(time.perf_counter() - started_at)
             await asyncio.sleep(0.001)
-    tls, udp = map(sorted, times)
-    at = LATENCY_SAMPLE_COUNT * 99 // 100
-    return tls[LATENCY_SAMPLE_COUNT // 2], tls[at], udp[LATENCY_SAMPLE_COUNT // 2], udp[at]
+    tls, udp = map(sorted, latencies)
+    p99_index = LATENCY_SAMPLE_COUNT * 99 // 100
+    return (
+        tls[LATENCY_SAMPLE_COUNT // 2],
+        tls[p99_index],
+        udp[LATENCY_SAMPLE_COUNT // 2],
+        udp[p99_index],
+    )
 
 
 TEST_BY_NAME = {
@@ -352,24 +380,24 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     generate_certificate(directory)
     port = free_port()
     listen = {"tls": [f"127.0.0.1:{port}"]}
-    bounds = "connections = 100_000\n"
+    limits = "connections = 100_000\n"
     if args.run == "storm":  # more connections than one process has descriptors for
         max_connections = hard_limit - SPARE_DESCRIPTORS
-        bounds = (
+        limits = (
             f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
         )
     server = Sipherd(
         directory,
         stream_listen_addresses=listen,
-        settings=SETTINGS + bounds,
+        settings=SETTINGS + limits,
         capacity=3 * args.phones,
     )
     server.start()
     try:
-        found = asyncio.run(TEST_BY_NAME[args.run](server, port, args))
+        report = asyncio.run(TEST_BY_NAME[args.run](server, port, args))
     finally:
         server.kill_all_processes()
-    return found, found.pop("ok")
+    return report, report.pop("ok")
 
 
 if __name__ == "__main__":

@@ -37,11 +37,14 @@ def record_next_200_cseq(
     """Receive the next response and, if it is a 200, record its user and CSeq in `confirmed_cseqs`.
     Return False on timeout.
     """
-    answer = phone.receive_matching(lambda got: got.status, timeout_s)
-    if answer is not None and answer.status == 200:
-        user, cseq = answer.get("call-id").removeprefix("call-"), int(answer.get("cseq").split()[0])
+    response = phone.receive_matching(lambda packet: packet.status, timeout_s)
+    if response is not None and response.status == 200:
+        user, cseq = (
+            response.get("call-id").removeprefix("call-"),
+            int(response.get("cseq").split()[0]),
+        )
         confirmed_cseqs[user] = max(confirmed_cseqs.get(user, 0), cseq)
-    return answer is not None
+    return response is not None
 
 
 def kill_during_register_burst(
@@ -54,10 +57,10 @@ def kill_during_register_burst(
 ) -> str:
     """Kill MariaDB, sipherd or both during a burst of REGISTERs, and return which."""
     victim = rng.choice(["MariaDB", "sipherd", "both"])
-    steady = [f"steady{number}" for number in range(USER_COUNT // 2)]
-    for user in steady:  # so that the next REGISTER is a plain refresh
+    steady_users = [f"steady{number}" for number in range(USER_COUNT // 2)]
+    for user in steady_users:  # so that the next REGISTER is a plain refresh
         assert phone.try_register(user, cseq=2 * round_number + 1) == 200
-    users = steady + [f"d{round_number}n{number}" for number in range(USER_COUNT // 2)]
+    users = steady_users + [f"d{round_number}n{number}" for number in range(USER_COUNT // 2)]
     rng.shuffle(users)
     for user in users:
         phone.send(build_register(user, phone.port, cseq=2 * round_number + 2))
@@ -79,11 +82,11 @@ def main() -> int:
     """Run the test and return 1 if a confirmed registration was lost."""
     parser = build_option_parser(__doc__, deaths=100, seed=1, idle=0.0)
     arguments = parser.parse_args()
-    chance = random.Random(arguments.seed)
+    rng = random.Random(arguments.seed)
     directory = Path(tempfile.mkdtemp(prefix="sipherd-durability-"))
     server = MariaDb(directory)
     server.idle_timeout_s = arguments.idle
-    promised: ConfirmedCseqByUser = {}
+    confirmed_cseqs: ConfirmedCseqByUser = {}
     node = None
     try:
         server.start()
@@ -95,21 +98,26 @@ def main() -> int:
         destination = ("127.0.0.1", node.port)
         phone = Phone("durable", destination)
         for index in range(arguments.deaths):
-            victim = kill_during_register_burst(index, chance, server, node, phone, promised)
-            found = server.sql("SELECT username, cseq FROM location", "durability").split()
-            held = dict(zip(found[::2], map(int, found[1::2]), strict=True))
-            missing = [user for user, cseq in promised.items() if held.get(user, 0) < cseq]
+            victim = kill_during_register_burst(index, rng, server, node, phone, confirmed_cseqs)
+            output = server.sql("SELECT username, cseq FROM location", "durability").split()
+            stored_cseqs = dict(zip(output[::2], map(int, output[1::2]), strict=True))
+            missing = [
+                user for user, cseq in confirmed_cseqs.items() if stored_cseqs.get(user, 0) < cseq
+            ]
             if missing:
                 print(f"death {index} ({victim}): promised and lost: {sorted(missing)[:5]}")
                 return 1
             if victim != "MariaDB":
                 node.start()
             phone.discard_received()
-            with Phone("other", destination) as other:
+            with Phone("other", destination) as other_phone:
                 wait_for(
-                    lambda to=other, username=f"after{index}": to.try_register(username) == 200, 60
+                    lambda to=other_phone, username=f"after{index}": (
+                        to.try_register(username) == 200
+                    ),
+                    60,
                 )
-        print(f"{arguments.deaths} deaths, {len(promised)} phones promised, all kept")
+        print(f"{arguments.deaths} deaths, {len(confirmed_cseqs)} phones promised, all kept")
     finally:
         if node is not None:
             node.cleanup()

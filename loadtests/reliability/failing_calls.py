@@ -76,9 +76,9 @@ def child_pid_range(bench: FaultBench) -> PidRange:
 
 def future_process_pid_range(bench: FaultBench) -> PidRange:
     """Return the PID range of processes forked from now on, allowing for PID wraparound."""
-    last = int(Path("/proc/loadavg").read_text().split()[-1])
+    last_pid = int(Path("/proc/loadavg").read_text().split()[-1])
     family = [bench.current_server.pid, *bench.child_pids_by_title().values()]
-    return last + 1, min((pid for pid in family if pid > last), default=MAX_PID) - 1
+    return last_pid + 1, min((pid for pid in family if pid > last_pid), default=MAX_PID) - 1
 
 
 def control_process_pid_range(bench: FaultBench) -> PidRange:
@@ -131,12 +131,12 @@ def reload_server(bench: FaultBench) -> bool:
 
     The counters are used because the log is rate-limited.
     """
-    before = read_reload_counters(bench)
+    counters_before = read_reload_counters(bench)
     bench.current_server.signal(signal.SIGHUP)
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
-        if (now := read_reload_counters(bench)) != before:
-            return now["sipherd:reloads"] > before["sipherd:reloads"]
+        if (now := read_reload_counters(bench)) != counters_before:
+            return now["sipherd:reloads"] > counters_before["sipherd:reloads"]
         time.sleep(0.01)
     return False
 
@@ -144,10 +144,10 @@ def reload_server(bench: FaultBench) -> bool:
 def read_reload_counters(bench: FaultBench) -> dict[str, int]:
     """Return the counters of applied and rejected reloads."""
     names = ["reloads", "reloads_refused"]
-    found: dict[str, int] | None = None
-    while found is None and not bench.current_server.has_ended():
-        found = bench.run_control_command("get_statistics", {"statistics": names})
-    return found or {}
+    counters: dict[str, int] | None = None
+    while counters is None and not bench.current_server.has_ended():
+        counters = bench.run_control_command("get_statistics", {"statistics": names})
+    return counters or {}
 
 
 def kill_and_replace_worker(bench: FaultBench) -> bool:
@@ -174,14 +174,14 @@ def add_and_remove_worker(bench: FaultBench) -> bool:
 
 def signal_and_await_new_workers(bench: FaultBench, signal_number: int) -> bool:
     """Send the supervisor a signal, and return True if it replaces all workers with new ones."""
-    before = set(bench.worker_pids())
+    old_pids = set(bench.worker_pids())
     # not len(before), because a worker may be restarting
     expected = WORKER_COUNT + (signal_number == signal.SIGTTIN)
     bench.current_server.signal(signal_number)
     deadline = time.monotonic() + NEW_WORKERS_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         now = set(bench.worker_pids())
-        if len(now) == expected and not now & before:
+        if len(now) == expected and not now & old_pids:
             return True
         if ": new workers aborted " in bench.log_since_mark():
             return False
@@ -191,12 +191,12 @@ def signal_and_await_new_workers(bench: FaultBench, signal_number: int) -> bool:
 
 def register_and_call(bench: FaultBench) -> bool:
     """Register, refresh, unregister and call; return True if everything got a 200."""
-    booth, statuses = bench.phone_pair, []
+    phones, statuses = bench.phone_pair, []
     for number in range(USER_COUNT):
-        statuses.append(booth.register(f"user{number}"))
-    statuses.append(booth.register("user0"))
-    statuses.append(booth.register("user1", expires=0))
-    calls = [booth.call("before1") for _ in range(2)]
+        statuses.append(phones.register(f"user{number}"))
+    statuses.append(phones.register("user0"))
+    statuses.append(phones.register("user1", expires=0))
+    calls = [phones.call("before1") for _ in range(2)]
     return {*statuses} == {200} and {*calls} == {(200, 200)}
 
 
@@ -232,23 +232,23 @@ class ServerStartFaultScenario(SyscallFaultScenario):
         )
         bench.fault_injector.inject(syscall, occurrence)
         server.start_without_waiting(self.fault_target_processes)
-        up = server.wait_until_running(START_TIMEOUT_S)
+        is_up = server.wait_until_running(START_TIMEOUT_S)
         bench.fault_injector.stop()
         outcome.was_fault_injected, outcome.was_operation_rejected = (
             bool(bench.fault_injector.failed_syscall_count),
-            not up,
+            not is_up,
         )
-        if not up:
+        if not is_up:
             self._check_failed_start(bench, outcome)
             bench.mark_log_position()
             server.start_without_waiting()
             if not server.wait_until_running(START_TIMEOUT_S):
                 outcome.problems.append("the next start failed as well")
-        seen = len(outcome.problems)
+        problem_count = len(outcome.problems)
         bench.check_recovery(fault_outcome := FaultOutcome())
         outcome.problems += fault_outcome.problems
         outcome.crashes = fault_outcome.crashes
-        outcome.log = server.log.splitlines() if seen else fault_outcome.log
+        outcome.log = server.log.splitlines() if problem_count else fault_outcome.log
         bench.discard_server()
         return outcome
 
@@ -401,19 +401,21 @@ class FaultInjectionRun:
     ) -> None:
         """Make each occurrence of one system call fail in turn, in one scenario."""
         misses = 0
-        for number in range(1, args.upto + 1):
-            misses = 0 if self.inject_one_fault(scenario, syscall, number) else misses + 1
+        for occurrence in range(1, args.upto + 1):
+            misses = 0 if self.inject_one_fault(scenario, syscall, occurrence) else misses + 1
             if misses >= MAX_CONSECUTIVE_UNTRIGGERED_FAULTS:
                 return
-        beyond = range(args.upto + 1, call_count + 1)
-        for number in self.rng.sample(beyond, min(args.beyond, len(beyond))):
-            self.inject_one_fault(scenario, syscall, number)
+        higher_occurrences = range(args.upto + 1, call_count + 1)
+        for occurrence in self.rng.sample(
+            higher_occurrences, min(args.beyond, len(higher_occurrences))
+        ):
+            self.inject_one_fault(scenario, syscall, occurrence)
 
     def count_syscalls_per_scenario(
         self, name_filters: list[str]
     ) -> dict[tuple[SyscallFaultScenario, str], int]:
         """Return the count of each system call in each scenario that `name_filters` selects."""
-        found: dict[tuple[SyscallFaultScenario, str], int] = {}
+        call_counts: dict[tuple[SyscallFaultScenario, str], int] = {}
         for scenario in SCENARIOS:
             names = {syscall: f"{scenario.name} {syscall}" for syscall in ERRNO_BY_SYSCALL}
             expected = [
@@ -422,10 +424,10 @@ class FaultInjectionRun:
                 if any(word in names[syscall] for word in name_filters or [""])
             ]
             counts = scenario.count_system_calls(self.bench) if expected else {}
-            found.update(
+            call_counts.update(
                 {(scenario, syscall): counts[syscall] for syscall in expected if counts[syscall]}
             )
-        return found
+        return call_counts
 
     def inject_random_faults(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
@@ -444,13 +446,13 @@ class FaultInjectionRun:
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
         """Make each occurrence of each selected system call fail in turn, and print progress."""
-        for (scenario, syscall), seen in call_counts.items():
-            began, before = time.monotonic(), self.injected_fault_counts[scenario.name]
-            self.fail_each_occurrence(scenario, syscall, seen, args)
-            tried = self.injected_fault_counts[scenario.name] - before
+        for (scenario, syscall), call_count in call_counts.items():
+            started_at, count_before = time.monotonic(), self.injected_fault_counts[scenario.name]
+            self.fail_each_occurrence(scenario, syscall, call_count, args)
+            injected = self.injected_fault_counts[scenario.name] - count_before
             print(
-                f"{scenario.name}: {syscall} ({seen} seen): {tried} tried in "
-                f"{time.monotonic() - began:.1f} s; {len(self.failures)} failures so far",
+                f"{scenario.name}: {syscall} ({call_count} seen): {injected} tried in "
+                f"{time.monotonic() - started_at:.1f} s; {len(self.failures)} failures so far",
                 file=sys.stderr,
                 flush=True,
             )
@@ -458,23 +460,25 @@ class FaultInjectionRun:
 
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Run the test and return the report."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     faults = SyscallFaultInjector(directory / "orders")
     environment = faults.injection_environment(build_fault_injection_library(directory))
     if args.trace:
         environment["FAILING_CALLS_TRACE"] = "1"
-    starter = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
-    bench = FaultBench(faults, starter, directory)
+    fork_server = ForkServerClient({**environment, "PYTHONMALLOC": "malloc"})
+    bench = FaultBench(faults, fork_server, directory)
     run = FaultInjectionRun(bench, random.Random(args.seed))
     try:
-        found = run.count_syscalls_per_scenario(args.words)
-        (run.inject_random_faults if args.sample else run.fail_each_syscall_in_turn)(found, args)
+        call_counts = run.count_syscalls_per_scenario(args.words)
+        (run.inject_random_faults if args.sample else run.fail_each_syscall_in_turn)(
+            call_counts, args
+        )
     finally:
         bench.discard_server()
-        starter.close()
+        fork_server.close()
     return {
         "seed": args.seed,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         "tried": sum(run.injected_fault_counts.values()),
         "failed_calls": sum(run.failed_syscall_counts.values()),
         "by_scenario": {

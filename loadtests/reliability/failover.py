@@ -113,12 +113,12 @@ class FailoverNode(Sipherd):
     ) -> None:
         super().__init__(directory, port=5060)
         self.network, self.node_number = network, node_number
-        other = 3 - node_number
+        peer_id = 3 - node_number
         settings = SETTINGS.format(
             id=node_number,
-            other_id=other,
+            other_id=peer_id,
             own=node_static_address(node_number),
-            other=node_static_address(other),
+            other=node_static_address(peer_id),
             virtual=VIRTUAL_IP,
             domain=DOMAIN,
             capacity=max(64, 4 * calls),
@@ -150,7 +150,9 @@ class FailoverNode(Sipherd):
             nodes = self.ctl("clusterer_list")["Clusters"][0]["Nodes"]
         except (ServerFailed, LookupError):
             return False
-        states = {cap["state"] for cluster in clusters for cap in cluster["Capabilities"]}
+        states = {
+            capability["state"] for cluster in clusters for capability in cluster["Capabilities"]
+        }
         return states == {"Ok"} and all(node["link_state"] == "Up" for node in nodes)
 
     def is_active(self) -> bool:
@@ -200,7 +202,7 @@ class FailoverRun:
 
     async def run_calls(self) -> None:
         server = (VIRTUAL_IP, 5060)
-        lines = [await SharedPhoneSocket.open(server, PHONES_IP) for _ in range(8)]
+        sockets = [await SharedPhoneSocket.open(server, PHONES_IP) for _ in range(8)]
         phones = [
             FailoverCallee(
                 await SharedPhoneSocket.open(server, PHONES_IP),
@@ -215,11 +217,16 @@ class FailoverRun:
             for i, registrant in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
-        deck = [kind for kind, share in CALL_KIND_WEIGHTS.items() for _ in range(share)]
+        weighted_kinds = [kind for kind, weight in CALL_KIND_WEIGHTS.items() for _ in range(weight)]
         tasks = []
         for number in range(self.args.calls):
-            to = number % 8
-            call = FailoverCall(lines[to], users[to].user, deck[number % len(deck)], phones[to])
+            socket_index = number % 8
+            call = FailoverCall(
+                sockets[socket_index],
+                users[socket_index].user,
+                weighted_kinds[number % len(weighted_kinds)],
+                phones[socket_index],
+            )
             self.calls.append(call)
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
@@ -234,34 +241,39 @@ class FailoverRun:
         self.failover_events.virtual_ip_moved.set()
         if self.args.how == "return":
             await asyncio.to_thread(self.fail_back)
-        up = [
+        surviving_calls = [
             call
             for call in self.calls
             if call.kind != "cancelled" and call.kind not in CALL_KINDS_ENDING_AT_FAILOVER
         ]
         for _ in range(400):
-            if all(call.is_up for call in up):
+            if all(call.is_up for call in surviving_calls):
                 break
             await asyncio.sleep(0.05)
         await self.compare_dialog_counts(
             self.nodes if self.args.how == "return" else self.nodes[1:]
         )
         self.failover_events.hang_up_allowed.set()
-        answering = {task for phone in phones for task in phone.tasks}
-        await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 90)
-        for task in [*tasks, *ready, *answering]:
+        callee_tasks = {task for phone in phones for task in phone.tasks}
+        await asyncio.wait([*tasks, *callee_tasks], timeout=self.args.lifetime + 90)
+        for task in [*tasks, *ready, *callee_tasks]:
             task.cancel()
-        for line in lines + [phone.phone_socket for phone in phones]:
-            line.close()
+        for phone_socket in sockets + [phone.phone_socket for phone in phones]:
+            phone_socket.close()
 
     async def compare_dialog_counts(self, nodes: list[FailoverNode]) -> None:
         """Wait until the nodes' dialog counts match the calls that are up, and record both."""
         for _ in range(20):
             await asyncio.sleep(0.25)
-            live = sum(call.is_up and not call.remote_hang_up_event.is_set() for call in self.calls)
-            after = await asyncio.to_thread(self.counts_by_node, nodes)
-            self.report_fields |= {"live": live, "after": after}
-            if all(counts["dialogs"] == counts["profile"] == live for counts in after.values()):
+            live_count = sum(
+                call.is_up and not call.remote_hang_up_event.is_set() for call in self.calls
+            )
+            actual_counts = await asyncio.to_thread(self.counts_by_node, nodes)
+            self.report_fields |= {"live": live_count, "after": actual_counts}
+            if all(
+                counts["dialogs"] == counts["profile"] == live_count
+                for counts in actual_counts.values()
+            ):
                 return
 
     def counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
@@ -279,11 +291,11 @@ class FailoverRun:
         first, second = self.nodes
         if self.args.how != "move":
             first.kill_all_processes()
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.network.move_virtual_ip(2)
         if not wait_until(second.is_active, 10.0):
             self.counters.failures.append("the second node does not act for the address")
-        self.report_fields["seconds_to_active"] = round(time.monotonic() - began, 2)
+        self.report_fields["seconds_to_active"] = round(time.monotonic() - started_at, 2)
 
     def fail_back(self) -> None:
         """Restart the first node with its old tables and move the virtual IP back to it."""
@@ -303,14 +315,14 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     second = run.nodes[1]
 
     def records() -> list[dict[str, Any]]:
-        return [line for node in run.nodes for line in node.read_cdrs()]
+        return [cdr for node in run.nodes for cdr in node.read_cdrs()]
 
     wait_until(lambda: len(records()) >= len(run.calls), 20.0, 0.25)
     time.sleep(0.5)  # give duplicates time to appear
-    lines = records()
-    by_call = Counter(line["call_id"] for line in lines)
-    outcomes = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
-    wrong = [
+    cdrs = records()
+    by_call = Counter(cdr["call_id"] for cdr in cdrs)
+    outcomes = {cdr["call_id"]: (cdr["reason"], cdr["code"]) for cdr in cdrs}
+    wrong_cdrs = [
         (call.call_id, by_call[call.call_id], outcomes.get(call.call_id))
         for call in run.calls
         if by_call[call.call_id] != 1
@@ -318,22 +330,22 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     ]
     return {
         "left": second.dialog_counts(),
-        "records": len(lines),
-        "wrong": wrong[:20],
-        "bad": len(wrong),
+        "records": len(cdrs),
+        "wrong": wrong_cdrs[:20],
+        "bad": len(wrong_cdrs),
     }
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     with NamespaceNetwork() as network:
         directories = [directory / name for name in ("first", "second")]
-        for item in directories:
-            item.mkdir()
+        for node_directory in directories:
+            node_directory.mkdir()
         first, second = (
-            FailoverNode(network, item, number, args.calls, args.lifetime)
-            for number, item in enumerate(directories, 1)
+            FailoverNode(network, node_directory, number, args.calls, args.lifetime)
+            for number, node_directory in enumerate(directories, 1)
         )
         network.move_virtual_ip(1)
         with first, second:
@@ -345,48 +357,48 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             run = FailoverRun(network, [first, second], args)
             with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls())
-            found = check_call_endings(run)
-            check = second.run_table_check()
+            audit = check_call_endings(run)
+            table_check = second.run_table_check()
             logs = first.log + second.log
     before = run.report_fields["before"]
     report = {
         "seed": args.seed,
         "how": args.how,
         "calls": args.calls,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         **run.report_fields,
-        **found,
+        **audit,
         "answered": run.counters.answered,
         "cancelled": run.counters.cancelled,
         "merged": run.counters.merged_request_count,
         "internal_errors": logs.count("internal error"),
-        "table_clean": check.returncode == 0,
+        "table_clean": table_check.returncode == 0,
         "failures": run.counters.failures[:20],
         "failure_count": len(run.counters.failures),
     }
-    same = before[1] == before[2] and before[1]["profile"] == args.calls
-    counted = all(
+    in_sync = before[1] == before[2] and before[1]["profile"] == args.calls
+    counts_match = all(
         counts["profile"] == counts["dialogs"] == counts["active"] == run.report_fields["live"]
         for counts in run.report_fields["after"].values()
     )
-    left = found["left"]
-    nothing_left = not (left["dialogs"] or left["active"] or left["early"] or left["profile"])
-    good = (
-        same
-        and counted
-        and nothing_left
-        and found["records"] == args.calls
-        and not found["bad"]
+    left = audit["left"]
+    is_clean = not (left["dialogs"] or left["active"] or left["early"] or left["profile"])
+    passed = (
+        in_sync
+        and counts_match
+        and is_clean
+        and audit["records"] == args.calls
+        and not audit["bad"]
         and not run.counters.failures
         and run.counters.answered + run.counters.cancelled == args.calls
         and not run.counters.merged_request_count
         and not report["internal_errors"]
-        and check.returncode == 0
+        and table_check.returncode == 0
     )
-    return report, good
+    return report, passed
 
 
-def parse_arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*argv: str) -> argparse.Namespace:
     """Parse the command line."""
     parser = build_option_parser(
         __doc__,
@@ -397,7 +409,7 @@ def parse_arguments(*words: str) -> argparse.Namespace:
         seed=int(time.time()),
     )
     parser.add_argument("--how", choices=("kill", "move", "return"), default="kill")
-    return parser.parse_args(words)
+    return parser.parse_args(argv)
 
 
 if __name__ == "__main__":

@@ -81,10 +81,10 @@ class RecordingRegistrant(Registrant):
     async def register_at_node(self, adds_binding: bool, node: int, address: NodeAddress) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
         operation = RegisterOperation(self.cseq + 1, adds_binding, node, time.time())
-        answer = await self.send_register(
+        response = await self.send_register(
             REGISTER_EXPIRES_S if adds_binding else 0, WAIT_TIMEOUT_S, address
         )
-        status = answer.status if answer else 0
+        status = response.status if response else 0
         self._record_outcome(operation, status)
         return status == 200
 
@@ -107,16 +107,16 @@ class RecordingRegistrant(Registrant):
         if the two agree, "lost" if the confirmed binding is missing, or "resurrected" if a removed
         binding is back.
         """
-        sure = self.last_confirmed_operation
-        if sure is None:
+        confirmed = self.last_confirmed_operation
+        if confirmed is None:
             return "well"
         allowed = {
-            (item.cseq if item.adds_binding else None)
-            for item in (sure, *self.timed_out_operations)
+            (operation.cseq if operation.adds_binding else None)
+            for operation in (confirmed, *self.timed_out_operations)
         }
         if cseq in allowed:
             return "well"
-        return "lost" if sure.adds_binding else "resurrected"
+        return "lost" if confirmed.adds_binding else "resurrected"
 
 
 class RegistrationLoad:
@@ -124,8 +124,8 @@ class RegistrationLoad:
     their results.
     """
 
-    def __init__(self, places: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
-        self.node_addresses, self.phones_use_any_node = places, roaming
+    def __init__(self, node_addresses: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
+        self.node_addresses, self.phones_use_any_node = node_addresses, roaming
         self.rng = random.Random(seed)
         self.phones: list[RecordingRegistrant] = []
         self.accepted_register_count = self.rejected_register_count = (
@@ -135,15 +135,17 @@ class RegistrationLoad:
 
     async def create_and_register_phones(self, quiet_count: int, busy_count: int) -> None:
         """Create and register all phones. The `quiet_count` ones send nothing afterwards."""
-        lines = [
+        sockets = [
             await SharedPhoneSocket.open(next(iter(self.node_addresses.values())), PHONES_IP)
             for _ in range(8)
         ]
         nodes = list(self.node_addresses)
         for number in range(quiet_count + busy_count):
             kind = "quiet" if number < quiet_count else "busy"
-            home = nodes[number % len(nodes)]
-            self.phones.append(RecordingRegistrant(f"{kind}{number}", lines[number % 8], home))
+            home_node = nodes[number % len(nodes)]
+            self.phones.append(
+                RecordingRegistrant(f"{kind}{number}", sockets[number % 8], home_node)
+            )
         for start in range(0, len(self.phones), REGISTER_BATCH_SIZE):
             batch = self.phones[start : start + REGISTER_BATCH_SIZE]
             await asyncio.gather(
@@ -152,11 +154,11 @@ class RegistrationLoad:
 
     async def run(self) -> None:
         """Send bursts of REGISTERs from each active phone until the load is stopped."""
-        busy = [item for item in self.phones if item.user.startswith("busy")]
-        await asyncio.gather(*(self._run_phone(item) for item in busy))
+        busy_phones = [item for item in self.phones if item.user.startswith("busy")]
+        await asyncio.gather(*(self._run_phone(item) for item in busy_phones))
 
     async def _run_phone(self, phone: RecordingRegistrant) -> None:
-        avoided = 0
+        avoided_node = 0
         while not self.stop_event.is_set():
             await asyncio.sleep(self.rng.uniform(0.1, 0.9))
             if (phase := time.monotonic() % REGISTER_BURST_PERIOD_S) > REGISTER_BURST_DURATION_S:
@@ -171,31 +173,33 @@ class RegistrationLoad:
                     [
                         node_address
                         for node_address in self.node_addresses
-                        if node_address != avoided
+                        if node_address != avoided_node
                     ]
                 )
-            done = await self._register_and_count(phone, self.rng.random() < 0.6, node)
-            avoided = 0 if done else node
+            succeeded = await self._register_and_count(phone, self.rng.random() < 0.6, node)
+            avoided_node = 0 if succeeded else node
 
-    async def _register_and_count(self, phone: RecordingRegistrant, binds: bool, node: int) -> bool:
-        done = await phone.register_at_node(binds, node, self.node_addresses[node])
-        self.accepted_register_count += done
+    async def _register_and_count(
+        self, phone: RecordingRegistrant, adds_binding: bool, node: int
+    ) -> bool:
+        succeeded = await phone.register_at_node(adds_binding, node, self.node_addresses[node])
+        self.accepted_register_count += succeeded
         if phone.timed_out_operations:
             self.timed_out_register_count += 1
-        elif not done:
+        elif not succeeded:
             self.rejected_register_count += 1
-        return done
+        return succeeded
 
     def classify_bindings(self, contacts: dict[str, int]) -> dict[str, list[str]]:
         """Compare one node's bindings with what was confirmed to the phones. Group the phones into
         those whose binding is correct, missing, or present although it was removed.
         """
-        found: dict[str, list[str]] = {"well": [], "lost": [], "resurrected": []}
-        for item in self.phones:
-            cseq = contacts.get(item.user)
-            description = f"{item.user} has {cseq}: {'; '.join(item.history[-5:])}"
-            found[item.check_stored_binding(cseq)].append(description)
-        return found
+        phones_by_verdict: dict[str, list[str]] = {"well": [], "lost": [], "resurrected": []}
+        for phone in self.phones:
+            cseq = contacts.get(phone.user)
+            description = f"{phone.user} has {cseq}: {'; '.join(phone.history[-5:])}"
+            phones_by_verdict[phone.check_stored_binding(cseq)].append(description)
+        return phones_by_verdict
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -229,21 +233,21 @@ class ScenarioRun:
             RARELY_REGISTERING_PHONE_COUNT, OFTEN_REGISTERING_PHONE_COUNT
         )
         await asyncio.to_thread(wait_for_convergence, self.nodes)
-        running = asyncio.create_task(self.registration_load.run())
+        load_task = asyncio.create_task(self.registration_load.run())
         await asyncio.sleep(1.5)
         if self.scenario.phones_stop_before_fault_ends:
             wait_s = max(1.0, seconds - WAIT_TIMEOUT_S - 1.0)
             asyncio.get_running_loop().call_later(wait_s, self.registration_load.stop_event.set)
         await asyncio.to_thread(self.scenario.inject_fault, self.lossy_links, self.nodes, seconds)
-        healed = time.monotonic()
-        first = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, healed)
-        await asyncio.sleep(max(0.0, healed + POST_FAULT_LOAD_DURATION_S - time.monotonic()))
+        healed_at = time.monotonic()
+        first_agreement_s = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, healed_at)
+        await asyncio.sleep(max(0.0, healed_at + POST_FAULT_LOAD_DURATION_S - time.monotonic()))
         self.registration_load.stop_event.set()
-        await running
-        stopped = time.monotonic()
-        last = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, stopped)
-        found = await asyncio.to_thread(self.check_bindings)
-        return {"equal_s": first, "equal_after_load_s": last, **found}
+        await load_task
+        stopped_at = time.monotonic()
+        last_agreement_s = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, stopped_at)
+        results = await asyncio.to_thread(self.check_bindings)
+        return {"equal_s": first_agreement_s, "equal_after_load_s": last_agreement_s, **results}
 
     def check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
@@ -252,26 +256,28 @@ class ScenarioRun:
             for node in self.nodes
         ]
         lost = {description for verdict in verdicts for description in verdict["lost"]}
-        back = {description for verdict in verdicts for description in verdict["resurrected"]}
+        resurrected = {
+            description for verdict in verdicts for description in verdict["resurrected"]
+        }
         logs = "".join(node.log for node in self.nodes)
         return {
             "acknowledged": self.registration_load.accepted_register_count,
             "unanswered": self.registration_load.timed_out_register_count,
             "refused": self.registration_load.rejected_register_count,
             "lost": len(lost),
-            "resurrected": len(back),
-            "tales": sorted(lost | back)[:8],
+            "resurrected": len(resurrected),
+            "tales": sorted(lost | resurrected)[:8],
             "internal_errors": logs.count("internal error") + logs.count("Traceback"),
         }
 
 
 def wait_until_nodes_agree(nodes: list[FaultInjectionNode], since: float) -> float | None:
     """Wait until all nodes agree; return the seconds from `since`, or None on timeout."""
-    while (found := time.monotonic() - since) < CONVERGENCE_TIMEOUT_S:
+    while (elapsed_s := time.monotonic() - since) < CONVERGENCE_TIMEOUT_S:
         if are_nodes_in_sync(nodes):
             time.sleep(MAX_NODE_STATUS_AGE_S)  # the status reports may be stale
             if are_nodes_in_sync(nodes):
-                return round(found, 2)
+                return round(elapsed_s, 2)
         time.sleep(0.05)
     return None
 
@@ -280,7 +286,7 @@ def run_fault_scenario(
     scenario: ClusterFaultScenario, args: argparse.Namespace, directory: Path
 ) -> ScenarioResult:
     """Run one scenario on fresh nodes and return the results."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     with LossyNodeLinks(scenario.node_count, args.seed) as links:
         nodes = make_nodes(links, directory, extra_settings=scenario.settings)
         try:
@@ -289,17 +295,17 @@ def run_fault_scenario(
             wait_for_convergence(nodes)
             run = ScenarioRun(scenario, links, nodes, args.seed)
             with links.in_namespace(PHONES_NAMESPACE):
-                found = asyncio.run(run.run_scenario(args.seconds))
-            found["table_clean"] = all(node.run_table_check().returncode == 0 for node in nodes)
+                results = asyncio.run(run.run_scenario(args.seconds))
+            results["table_clean"] = all(node.run_table_check().returncode == 0 for node in nodes)
         finally:
             for node in nodes:
                 node.kill_all_processes()
         if args.keep:
             for node in nodes:
                 Path(f"{args.keep}-{scenario.name}-{node.node_number}.log").write_text(node.log)
-        found["packets"] = [links.forwarded_packets, links.dropped_packets]
-    found["seconds"] = round(time.monotonic() - began, 1)
-    return found
+        results["packets"] = [links.forwarded_packets, links.dropped_packets]
+    results["seconds"] = round(time.monotonic() - started_at, 1)
+    return results
 
 
 def passes_all_checks(result: ScenarioResult) -> bool:
@@ -340,19 +346,19 @@ def main() -> int:
     for name in args.scenarios or SCENARIO_BY_NAME:
         with tempfile.TemporaryDirectory(prefix="faults-") as directory:
             try:
-                results[name] = found = run_fault_scenario(
+                results[name] = result = run_fault_scenario(
                     SCENARIO_BY_NAME[name], args, Path(directory)
                 )
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return EXIT_NOT_PERMITTED
-        print(name, json.dumps(found), flush=True)
+        print(name, json.dumps(result), flush=True)
     print(f"\n{'scenario':22} {'acknowledged':>12} {'lost':>5} {'resurrected':>11} {'equal':>7}")
-    for name, found in results.items():
-        equal = "never" if found["equal_s"] is None else f"{found['equal_s']:.1f} s"
+    for name, result in results.items():
+        agreement_text = "never" if result["equal_s"] is None else f"{result['equal_s']:.1f} s"
         print(
-            f"{name:22} {found['acknowledged']:12} {found['lost']:5} {found['resurrected']:11}"
-            f" {equal:>7}{'' if passes_all_checks(found) else '  NOT WELL'}"
+            f"{name:22} {result['acknowledged']:12} {result['lost']:5} {result['resurrected']:11}"
+            f" {agreement_text:>7}{'' if passes_all_checks(result) else '  NOT WELL'}"
         )
     return 0 if all(map(passes_all_checks, results.values())) else 1
 

@@ -148,8 +148,8 @@ class GaleraCluster:
             )
         )
         with (self.directory / "haproxy.log").open("ab") as log:
-            words = ["haproxy", "-db", "-f", str(file)]
-            self.haproxy = subprocess.Popen(words, stdout=log, stderr=log)
+            command = ["haproxy", "-db", "-f", str(file)]
+            self.haproxy = subprocess.Popen(command, stdout=log, stderr=log)
         deadline = time.monotonic() + HAPROXY_START_TIMEOUT_S
         while not self._is_haproxy_listening():
             assert time.monotonic() < deadline, "haproxy does not listen"
@@ -174,9 +174,9 @@ class GaleraCluster:
     def url(self, database: str) -> str:
         """Return a database URL via HAProxy that waits for commits made on other nodes."""
         node = self.nodes[0]
-        direct = node.url(database)
+        direct_url = node.url(database)
         return (
-            direct.replace(f":{node.port}/", f":{self.port}/")
+            direct_url.replace(f":{node.port}/", f":{self.port}/")
             + "?init_command="
             + WSREP_SYNC_WAIT_SQL
         )
@@ -233,7 +233,7 @@ class ConflictingRegistrants:
 
     def __init__(self, nodes: list[StorageNode], users: int) -> None:
         self.phones = [create_phone_for_node(node) for node in nodes]
-        self.users = [f"u{node_number}" for node_number in range(users)]
+        self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
         self.status_counts: Counter[int] = Counter()
         # (user, server) -> last CSeq that got a 200
@@ -247,31 +247,33 @@ class ConflictingRegistrants:
             for node_number, phone in enumerate(self.phones):
                 register = build_register(user, self.phones[0].port, cseq=self.cseq)
                 phone.send(register.replace(b"Call-ID: call-", b"Call-ID: server%d-" % node_number))
-        waiting, good = len(self.users) * len(self.phones), False
-        began = time.monotonic()
-        while waiting and (left := began + WAIT_TIMEOUT_S - time.monotonic()) > 0:
-            for sock in select.select([phone.sock for phone in self.phones], [], [], left)[0]:
+        pending_count, any_confirmed = len(self.users) * len(self.phones), False
+        started_at = time.monotonic()
+        while pending_count and (remaining_s := started_at + WAIT_TIMEOUT_S - time.monotonic()) > 0:
+            for sock in select.select([phone.sock for phone in self.phones], [], [], remaining_s)[
+                0
+            ]:
                 match = SIP_RESPONSE_PATTERN.match(sock.recv(65_535).decode())
                 if match is None:  # a NAT keepalive, sent because source port and Contact differ
                     continue
                 status, server, user, cseq = match.groups()
                 self.status_counts[int(status)] += 1
-                waiting -= int(cseq) == self.cseq
+                pending_count -= int(cseq) == self.cseq
                 if status == "200":
-                    good = True
+                    any_confirmed = True
                     self.confirmed_cseqs[user, server] = int(cseq)
-        if waiting:
-            self.status_counts[0] += waiting
-        took = time.monotonic() - began
-        self.last_response_at = 0.0 if good else self.last_response_at + took
+        if pending_count:
+            self.status_counts[0] += pending_count
+        elapsed_s = time.monotonic() - started_at
+        self.last_response_at = 0.0 if any_confirmed else self.last_response_at + elapsed_s
         self.longest_outage_s = max(self.longest_outage_s, self.last_response_at)
 
     def run(self, seconds: float) -> int:
         """Re-register all users repeatedly for `seconds`, and return the number of repetitions."""
-        ends, before = time.monotonic() + seconds, self.cseq
-        while time.monotonic() < ends:
+        deadline, first_cseq = time.monotonic() + seconds, self.cseq
+        while time.monotonic() < deadline:
             self.register_all_once()
-        return self.cseq - before
+        return self.cseq - first_cseq
 
     def lost_registrations(self, cluster: GaleraCluster, live_node: int) -> list[str]:
         """Return the confirmed registrations whose row on database node `live_node` is too old."""
@@ -279,13 +281,13 @@ class ConflictingRegistrants:
         query = "SELECT username, callid, cseq FROM location"
         lines = cluster.nodes[live_node].sql(query, "sipherd").splitlines()
         rows = {user: (call_id, int(cseq)) for user, call_id, cseq in map(str.split, lines)}
-        wrong = []
+        lost = []
         for (user, server), cseq in self.confirmed_cseqs.items():
             call_id, stored = rows.get(user, ("", 0))
-            by_another = call_id != f"{server}-{user}" and call_id
-            if not by_another and stored < cseq:
-                wrong.append(f"{user} of {server}: {cseq} promised, {stored} stored")
-        return wrong
+            other_call_id = call_id != f"{server}-{user}" and call_id
+            if not other_call_id and stored < cseq:
+                lost.append(f"{user} of {server}: {cseq} promised, {stored} stored")
+        return lost
 
     def close(self) -> None:
         """Close the sockets."""
@@ -319,22 +321,22 @@ def retried_transactions(nodes: list[StorageNode]) -> int:
 def count_failed_cross_node_lookups(nodes: list[StorageNode], tries: int) -> int:
     """Register at one server, call via the other, and return the number of failed lookups."""
     phones = [create_phone_for_node(node) for node in nodes]
-    missed = 0
-    for node_number in range(tries):
-        first, other = phones[node_number % 2], phones[1 - node_number % 2]
-        user = f"seen{node_number}"
-        assert first.try_register(user) == 200
-        other.send(other.invite(user))
+    failed_count = 0
+    for attempt in range(tries):
+        callee, caller = phones[attempt % 2], phones[1 - attempt % 2]
+        user = f"seen{attempt}"
+        assert callee.try_register(user) == 200
+        caller.send(caller.invite(user))
         status = 0
-        while status < 200 and not select.select([first.sock], [], [], 0)[0]:
-            if select.select([first.sock, other.sock], [], [], 2.0)[0] == [other.sock]:
-                status = Packet(other.receive_raw() or b"").status
-        missed += status >= 200
+        while status < 200 and not select.select([callee.sock], [], [], 0)[0]:
+            if select.select([callee.sock, caller.sock], [], [], 2.0)[0] == [caller.sock]:
+                status = Packet(caller.receive_raw() or b"").status
+        failed_count += status >= 200
         for phone in phones:
             phone.discard_received()
     for phone in phones:
         phone.sock.close()
-    return missed
+    return failed_count
 
 
 def check_storage_mode(
@@ -346,42 +348,44 @@ def check_storage_mode(
     with run_two_servers(directory, cluster.url("sipherd"), mode) as nodes:
         writers = ConflictingRegistrants(nodes, args.users)
 
-        def part(name: str, seconds: float, alive: int = -1) -> None:
-            refused, before = cluster.count_conflicts(), retried_transactions(nodes)
+        def run_phase(name: str, seconds: float, live_node: int = -1) -> None:
+            conflicts, retries = cluster.count_conflicts(), retried_transactions(nodes)
             writers.status_counts.clear()
             writers.longest_outage_s = 0.0
             rounds = writers.run(seconds)
-            broken = writers.lost_registrations(cluster, alive) if alive >= 0 else []
+            lost = writers.lost_registrations(cluster, live_node) if live_node >= 0 else []
             print(
                 f"{mode}, {name}: {rounds} rounds, answers {dict(writers.status_counts)}, "
-                f"refused by Galera {max(0, cluster.count_conflicts() - refused)}, repeated "
-                f"{retried_transactions(nodes) - before}, longest without a 200 "
+                f"refused by Galera {max(0, cluster.count_conflicts() - conflicts)}, repeated "
+                f"{retried_transactions(nodes) - retries}, longest without a 200 "
                 f"{writers.longest_outage_s:.1f} s",
                 flush=True,
             )
-            failures.extend(f"{mode}, {name}: {item}" for item in broken)
+            failures.extend(f"{mode}, {name}: {item}" for item in lost)
 
         wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_TIMEOUT_S)
-        part("both write", args.seconds, 0)
+        run_phase("both write", args.seconds, 0)
         if set(writers.status_counts) != {200}:
             failures.append(f"{mode}: conflicts are answered {dict(writers.status_counts)}")
-        if mode == "sql-only" and (missed := count_failed_cross_node_lookups(nodes, 50)):
-            failures.append(f"{mode}: {missed} of 50 registrations were not seen by the other")
+        if mode == "sql-only" and (failed_lookups := count_failed_cross_node_lookups(nodes, 50)):
+            failures.append(
+                f"{mode}: {failed_lookups} of 50 registrations were not seen by the other"
+            )
         for index in range(args.deaths):
             cluster.kill_node(index % 3)
-            part(f"death of database {index % 3 + 1}", args.seconds, (index + 1) % 3)
+            run_phase(f"death of database {index % 3 + 1}", args.seconds, (index + 1) % 3)
             if not writers.status_counts[200]:
                 failures.append(f"{mode}: nobody took over from database {index % 3 + 1}")
             cluster.restart_node(index % 3)
         cluster.kill_node(0)
         cluster.kill_node(1)
-        part("no majority", args.seconds / 2)
+        run_phase("no majority", args.seconds / 2)
         cluster.nodes[2].sql("SET GLOBAL wsrep_provider_options = 'pc.bootstrap=YES'")
         cluster.restart_node(0)
         cluster.restart_node(1)
         writers.status_counts.clear()
         wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_TIMEOUT_S)
-        part("all back", args.seconds / 2, 0)
+        run_phase("all back", args.seconds / 2, 0)
         writers.close()
     return failures
 
@@ -398,9 +402,9 @@ def main() -> int:
         cluster.start()
         create_tables(cluster.url("sipherd"))
         failures = [
-            wrong
+            message
             for mode in STORAGE_MODES
-            for wrong in check_storage_mode(directory, cluster, mode, args)
+            for message in check_storage_mode(directory, cluster, mode, args)
         ]
     finally:
         cluster.stop()

@@ -70,27 +70,27 @@ def run(guess_count: int, user_count: int, phone_count: int) -> dict[str, object
             server.run_command("db", "add-user", f"user{number}@{DOMAIN}", *config, text=PASSWORD)
         with server:
             address = (server.host, server.port)
-            right = [PasswordGuesser(address, "user0").guess(PASSWORD, 0)]
+            correct_statuses = [PasswordGuesser(address, "user0").guess(PASSWORD, 0)]
             guessers = [
                 PasswordGuesser(address, f"user{number % user_count}")
                 for number in range(phone_count)
             ]
-            started = time.monotonic()
+            started_at = time.monotonic()
             statuses: dict[int, int] = {}
             for number in range(guess_count):
                 status = guessers[number % phone_count].guess(f"guess {number}", number)
                 statuses[status] = statuses.get(status, 0) + 1
-            seconds = time.monotonic() - started
-            right.append(PasswordGuesser(address, "user0").guess(PASSWORD, 1))
-            counted = server.statistics("sipherd:")
+            seconds = time.monotonic() - started_at
+            correct_statuses.append(PasswordGuesser(address, "user0").guess(PASSWORD, 1))
+            statistics = server.statistics("sipherd:")
             return {
                 "tries": guess_count,
                 "statuses": statuses,
-                "right_password": right,
+                "right_password": correct_statuses,
                 "registered": sorted(server.bindings()),
-                "auth_accepted": counted["sipherd:auth_accepted"],
-                "auth_wrong": counted["sipherd:auth_wrong"],
-                "database_questions": counted["sipherd:auth_fetches"],
+                "auth_accepted": statistics["sipherd:auth_accepted"],
+                "auth_wrong": statistics["sipherd:auth_wrong"],
+                "database_questions": statistics["sipherd:auth_fetches"],
                 "per_second": round(guess_count / seconds),
             }
 
@@ -99,10 +99,10 @@ def main() -> int:
     """Run the test, print the report and return the exit status."""
     parser = build_option_parser(__doc__, tries=10_000, users=10, lines=50)
     args = parser.parse_args()
-    found = run(args.tries, args.users, args.lines)
-    print(json.dumps(found, indent=2))
-    held = found["statuses"] == {401: args.tries} and found["right_password"] == [200, 200]
-    return 0 if held and found["auth_accepted"] == 2 else 1
+    report = run(args.tries, args.users, args.lines)
+    print(json.dumps(report, indent=2))
+    passed = report["statuses"] == {401: args.tries} and report["right_password"] == [200, 200]
+    return 0 if passed and report["auth_accepted"] == 2 else 1
 
 
 if __name__ == "__main__":

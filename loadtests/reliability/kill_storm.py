@@ -157,10 +157,10 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
     with (server.runtime_dir / PROCESS_TABLE_FILE).open("rb") as file:
         file.seek(layout.HEADER_BYTES)
         rows = file.read(64 * PROCESS_TABLE_ROW_STRUCT.size)
-    found = PROCESS_TABLE_ROW_STRUCT.iter_unpack(
+    table_rows = PROCESS_TABLE_ROW_STRUCT.iter_unpack(
         rows[: len(rows) // PROCESS_TABLE_ROW_STRUCT.size * PROCESS_TABLE_ROW_STRUCT.size]
     )
-    return {pid for pid, started_at, heartbeat in found if pid and heartbeat != started_at}
+    return {pid for pid, started_at, heartbeat in table_rows if pid and heartbeat != started_at}
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -206,8 +206,8 @@ class KillStormRun:
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
-        chance = random.Random(args.seed)
-        load = TrafficProfile(
+        rng = random.Random(args.seed)
+        profile = TrafficProfile(
             phones=args.phones,
             calls_per_second=args.calls_per_second,
             generator_rate=args.background,
@@ -215,8 +215,8 @@ class KillStormRun:
             generator_phase_duration_s=4 if args.kills > 50 else 1.5,
             allows_register_503_or_timeout="storage" in args.roles,
         )
-        self.traffic = BackgroundTraffic(server, load, chance)
-        self.killer = ProcessKiller(server, chance, args.pause)
+        self.traffic = BackgroundTraffic(server, profile, rng)
+        self.killer = ProcessKiller(server, rng, args.pause)
         self.recovery_times_ms: list[float] = []
         self.lost_options_probe_count = self.calls_in_setup_when_killed = 0
 
@@ -233,28 +233,30 @@ class KillStormRun:
 
     async def measure_recovery_time(self, killed_at: float) -> None:
         """Send OPTIONS right after a kill and record the time until the last response."""
-        last = 0.0
+        last_response_at = 0.0
         response_times: asyncio.Queue[float] = asyncio.Queue()
         for number in range(OPTIONS_PROBE_COUNT):
-            line = self.traffic.phone_sockets[number % len(self.traffic.phone_sockets)]
+            phone_socket = self.traffic.phone_sockets[number % len(self.traffic.phone_sockets)]
             name = f"probe-{killed_at:.6f}-{number}"
-            line.handlers_by_call_id[name] = lambda _: response_times.put_nowait(time.monotonic())
-            line.send_options_ping(name)
+            phone_socket.handlers_by_call_id[name] = lambda _: response_times.put_nowait(
+                time.monotonic()
+            )
+            phone_socket.send_options_ping(name)
             await asyncio.sleep(0.001)
-        got = 0
+        response_count = 0
         try:
-            while got < OPTIONS_PROBE_COUNT:
-                last = await asyncio.wait_for(
+            while response_count < OPTIONS_PROBE_COUNT:
+                last_response_at = await asyncio.wait_for(
                     response_times.get(), killed_at + 3 - time.monotonic()
                 )
-                got += 1
+                response_count += 1
         except TimeoutError:
-            self.lost_options_probe_count += OPTIONS_PROBE_COUNT - got
-        if got:
-            self.recovery_times_ms.append(1e3 * (last - killed_at))
-        for line in self.traffic.phone_sockets:
+            self.lost_options_probe_count += OPTIONS_PROBE_COUNT - response_count
+        if response_count:
+            self.recovery_times_ms.append(1e3 * (last_response_at - killed_at))
+        for phone_socket in self.traffic.phone_sockets:
             for number in range(OPTIONS_PROBE_COUNT):
-                line.handlers_by_call_id.pop(f"probe-{killed_at:.6f}-{number}", None)
+                phone_socket.handlers_by_call_id.pop(f"probe-{killed_at:.6f}-{number}", None)
 
     async def run(self) -> None:
         """Run the kills under load and let the traffic finish."""
@@ -270,8 +272,8 @@ def latency_summary_ms(values: list[float]) -> dict[str, float]:
     """Return the median, 99th percentile and maximum in milliseconds."""
     ordered = sorted(values) or [0.0]
     return {
-        name: round(ordered[int(share * (len(ordered) - 1))], 2)
-        for name, share in (("p50_ms", 0.5), ("p99_ms", 0.99), ("max_ms", 1.0))
+        name: round(ordered[int(quantile * (len(ordered) - 1))], 2)
+        for name, quantile in (("p50_ms", 0.5), ("p99_ms", 0.99), ("max_ms", 1.0))
     }
 
 
@@ -292,11 +294,11 @@ def make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, Cl
 
 def read_database_contacts(file: Path) -> dict[str, set[str]]:
     """Return each user's contacts from the database's `location` table."""
-    found: dict[str, set[str]] = {}
+    contacts: dict[str, set[str]] = {}
     with closing(sqlite3.connect(file)) as database:
         for user, contact in database.execute("SELECT username, contact FROM location"):
-            found.setdefault(user, set()).add(contact)
-    return found
+            contacts.setdefault(user, set()).add(contact)
+    return contacts
 
 
 def audit_bindings_cdrs_dialogs(
@@ -304,30 +306,30 @@ def audit_bindings_cdrs_dialogs(
 ) -> dict[str, Any]:
     """Check the bindings in every store, the CDRs and the leftover dialogs."""
     traffic, server = storm.traffic, storm.server
-    found: dict[str, Any] = {"bindings": compare_bindings(traffic, read_contacts_by_user(server))}
+    audit: dict[str, Any] = {"bindings": compare_bindings(traffic, read_contacts_by_user(server))}
     if peer_node is None:
-        return found
-    found["in_database"] = compare_bindings(
+        return audit
+    audit["in_database"] = compare_bindings(
         traffic, read_database_contacts(directory / DATABASE_FILE_NAME)
     )
     assert isinstance(server, ClusterNode)
-    found["nodes_equal"] = wait_until(lambda: are_in_sync(server, peer_node), 30)
-    found["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(peer_node))
+    audit["nodes_equal"] = wait_until(lambda: are_in_sync(server, peer_node), 30)
+    audit["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(peer_node))
     wait_until(
         lambda: len(read_cdr_call_ids(server, traffic)) >= len(traffic.ended_call_ids), 30, 0.5
     )
-    written = Counter(read_cdr_call_ids(server, traffic))
-    found["calls_ended"] = len(traffic.ended_call_ids)
-    found["wrong_records"] = [call for call in traffic.ended_call_ids if written[call] != 1][:20]
+    cdr_counts = Counter(read_cdr_call_ids(server, traffic))
+    audit["calls_ended"] = len(traffic.ended_call_ids)
+    audit["wrong_records"] = [call for call in traffic.ended_call_ids if cdr_counts[call] != 1][:20]
     wait_until(lambda: not server.ctl("dlg_list")["count"], 30, 0.5)
-    found["calls_left"] = server.ctl("dlg_list")["count"]
-    return found
+    audit["calls_left"] = server.ctl("dlg_list")["count"]
+    return audit
 
 
 def read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
     """Return the Call-ID of each CDR for the test's calls, including duplicates."""
-    ours = set(traffic.ended_call_ids)
-    return [row["call_id"] for row in read_cdrs(server.directory) if row["call_id"] in ours]
+    call_ids = set(traffic.ended_call_ids)
+    return [row["call_id"] for row in read_cdrs(server.directory) if row["call_id"] in call_ids]
 
 
 def is_audit_clean(accounting: dict[str, Any]) -> bool:
@@ -337,28 +339,28 @@ def is_audit_clean(accounting: dict[str, Any]) -> bool:
         for name in ("bindings", "in_database", "on_other_node")
         if name in accounting
     ]
-    wrong = [store for store in stores if store["missing"] or store["surplus"]]
-    left = accounting.get("wrong_records") or accounting.get("calls_left")
-    return accounting.get("nodes_equal", True) and not (wrong or left)
+    wrong_stores = [store for store in stores if store["missing"] or store["surplus"]]
+    leftovers = accounting.get("wrong_records") or accounting.get("calls_left")
+    return accounting.get("nodes_equal", True) and not (wrong_stores or leftovers)
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server, other = make_servers(args, directory)
-    began = time.monotonic()
+    server, peer = make_servers(args, directory)
+    started_at = time.monotonic()
     with ExitStack() as stack:
-        for node in filter(None, (server, other)):
+        for node in filter(None, (server, peer)):
             stack.enter_context(node)
         storm = KillStormRun(server, args)
         before = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
         asyncio.run(storm.run())
         after = (processes.private_memory_bytes(server.pid), processes.count_open_fds(server.pid))
-        found = audit_bindings_cdrs_dialogs(storm, directory, other)
-        check = server.run_table_check()
-        alive = (
+        audit = audit_bindings_cdrs_dialogs(storm, directory, peer)
+        table_check = server.run_table_check()
+        is_alive = (
             processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
         )
-    replaced = {
+    restart_ms = {
         role: latency_summary_ms(values)
         for role, values in storm.killer.restart_times_ms_by_role.items()
     }
@@ -368,8 +370,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "kills_by_role": {
             role: len(times) for role, times in storm.killer.restart_times_ms_by_role.items()
         },
-        "seconds": round(time.monotonic() - began, 1),
-        "replaced": replaced,
+        "seconds": round(time.monotonic() - started_at, 1),
+        "replaced": restart_ms,
         "up": {
             role: latency_summary_ms(values)
             for role, values in storm.killer.first_heartbeat_ms_by_role.items()
@@ -377,26 +379,26 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "serving": latency_summary_ms(storm.recovery_times_ms),
         "not_replaced": storm.killer.unrestarted_process_count,
         "lost_probes": storm.lost_options_probe_count,
-        **found,
+        **audit,
         "in_setup_at_kills": storm.calls_in_setup_when_killed,
         **traffic_report(storm.traffic),
         "supervisor_grew_bytes": after[0] - before[0],
         "supervisor_descriptors": [before[1], after[1]],
-        "table_check": (check.stdout + check.stderr).strip(),
-        "table_clean": check.returncode == 0,
-        "alive": alive,
+        "table_check": (table_check.stdout + table_check.stderr).strip(),
+        "table_clean": table_check.returncode == 0,
+        "alive": is_alive,
     }
-    is_timed = other is None and args.kills >= MIN_KILLS_TO_CHECK_P99
-    good = (
-        alive
-        and check.returncode == 0
+    is_timed = peer is None and args.kills >= MIN_KILLS_TO_CHECK_P99
+    passed = (
+        is_alive
+        and table_check.returncode == 0
         and not storm.traffic.counters.failures
         and not storm.traffic.counters.merged_request_count
         and not storm.killer.unrestarted_process_count
-        and is_audit_clean(found)
-        and (not is_timed or replaced[WORKER_ROLE]["p99_ms"] <= MAX_WORKER_RESTART_P99_MS)
+        and is_audit_clean(audit)
+        and (not is_timed or restart_ms[WORKER_ROLE]["p99_ms"] <= MAX_WORKER_RESTART_P99_MS)
     )
-    return report, good
+    return report, passed
 
 
 def parse_roles_option(text: str) -> list[str]:

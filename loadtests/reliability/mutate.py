@@ -84,31 +84,31 @@ class FuzzMessageSender:
 
     def send_batch(self) -> None:
         """Send `MESSAGES_PER_BATCH` mutated messages."""
-        chance = self.mutator.rng
-        done = 0
-        while done < MESSAGES_PER_BATCH:
+        rng = self.mutator.rng
+        sent = 0
+        while sent < MESSAGES_PER_BATCH:
             self.message_number += 1
-            good = instantiate_template(chance.choice(self.templates), self.message_number)
-            mutant = self.mutator.mutate(good, chance.choice(self.templates))
+            valid = instantiate_template(rng.choice(self.templates), self.message_number)
+            mutant = self.mutator.mutate(valid, rng.choice(self.templates))
             if not self.is_network_isolated and not contains_only_local_hosts(mutant):
                 self.skipped_message_count += 1
                 continue
             with suppress(BlockingIOError, ConnectionRefusedError):
                 self.sock.send(mutant)
                 self.sent_count += 1
-            done += 1
+            sent += 1
 
     def drain_responses(self) -> list[bytes]:
         """Return all pending responses, and reject the calls that have reached the callee."""
-        found = []
+        responses = []
         with suppress(BlockingIOError, ConnectionRefusedError):
             while True:
-                found.append(self.sock.recv(65_535))
+                responses.append(self.sock.recv(65_535))
         with suppress(BlockingIOError, ConnectionRefusedError):
             while True:
                 self.respond_as_callee(self.callee.recv(65_535))
-        self.received_count += len(found)
-        return found
+        self.received_count += len(responses)
+        return responses
 
     def respond_as_callee(self, data: bytes) -> None:
         """Respond to a forwarded request, however malformed, by copying the required headers."""
@@ -118,9 +118,9 @@ class FuzzMessageSender:
         expected = rb"(?im)^(?:via|v|from|f|to|t|call-id|i|cseq)[ \t]*:.*(?:\r\n[ \t].*)*"
         status = b"486 Busy Here" if data.startswith(b"INVITE") else b"200 OK"
         lines = [m[0].rstrip(b"\r\n") for m in re.finditer(expected, head)]
-        answer = b"\r\n".join([b"SIP/2.0 " + status, *lines, b"Content-Length: 0", b"", b""])
+        response = b"\r\n".join([b"SIP/2.0 " + status, *lines, b"Content-Length: 0", b"", b""])
         with suppress(OSError):
-            self.callee.send(answer)
+            self.callee.send(response)
 
     def wait_until_batch_read(self, timeout_s: float = 8.0) -> None:
         """Send valid OPTIONS requests and wait for the responses, which confirm that the server has
@@ -131,27 +131,27 @@ class FuzzMessageSender:
             self.message_number += 1
             text = instantiate_template(self.options_template, self.message_number)
             names.append((b"mutant-%d@" % (10_000_000 + self.message_number), text))
-        began, resend = time.monotonic(), 0.0
-        while names and time.monotonic() < began + timeout_s:
-            if time.monotonic() >= resend:
-                resend = time.monotonic() + 0.5
+        started_at, resend_at = time.monotonic(), 0.0
+        while names and time.monotonic() < started_at + timeout_s:
+            if time.monotonic() >= resend_at:
+                resend_at = time.monotonic() + 0.5
                 for _, text in names:
                     with suppress(BlockingIOError, ConnectionRefusedError):
                         self.sock.send(text)
-            for answer in self.drain_responses():
-                if answer.startswith(b"SIP/2.0 200"):
-                    names = [pair for pair in names if pair[0] not in answer]
+            for response in self.drain_responses():
+                if response.startswith(b"SIP/2.0 200"):
+                    names = [pair for pair in names if pair[0] not in response]
             time.sleep(0.0002)
         self.unanswered_ping_count += len(names)
-        self.slowest_response_s = max(self.slowest_response_s, time.monotonic() - began)
+        self.slowest_response_s = max(self.slowest_response_s, time.monotonic() - started_at)
 
     def run(self, count: int) -> None:
         """Send `count` mutated messages in batches, waiting until the server has read each batch.
 
         Stop early if the server no longer responds.
         """
-        goal, started_at = self.sent_count + count, time.monotonic()
-        while self.sent_count < goal and not self.unanswered_ping_count:
+        target_count, started_at = self.sent_count + count, time.monotonic()
+        while self.sent_count < target_count and not self.unanswered_ping_count:
             self.send_batch()
             self.wait_until_batch_read()
             if time.monotonic() > started_at + 20:
@@ -172,31 +172,31 @@ def run(
     args: argparse.Namespace, directory: Path, is_isolated: bool
 ) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     with Sipherd(directory) as server:
         pids = processes.process_tree_pids(server.pid)
         sender = FuzzMessageSender(server, args.seed, is_isolated)
         sender.register_callee()
         sender.wait_until_batch_read()
-        warm = args.count // 2
-        sender.run(warm)
+        warmup_count = args.count // 2
+        sender.run(warmup_count)
         if args.rest:
             time.sleep(args.rest)
-        before = anonymous_memory_bytes(server)
-        sender.run(args.count - warm)
+        memory_before = anonymous_memory_bytes(server)
+        sender.run(args.count - warmup_count)
         if args.rest:
             time.sleep(args.rest)
-        after = anonymous_memory_bytes(server)
+        memory_after = anonymous_memory_bytes(server)
         sender.wait_until_batch_read()
         exited = [pid for pid in pids if not processes.is_process_alive(pid)]
         sender.sock.close()
         sender.callee.close()
-    slope = (after - before) / (args.count - warm) * 1e6
+    slope = (memory_after - memory_before) / (args.count - warmup_count) * 1e6
     report = {
         "seed": args.seed,
         "sent": sender.sent_count,
         "heard": sender.received_count,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         "private_network": is_isolated,
         "left_out": sender.skipped_message_count,
         "good_unanswered": sender.unanswered_ping_count,
@@ -204,13 +204,13 @@ def run(
         "exited": len(exited),
         "tracebacks": server.count_tracebacks(),
         "log_bytes": len(server.log),
-        "memory_before": before,
-        "memory_after": after,
+        "memory_before": memory_before,
+        "memory_after": memory_after,
         "slope_per_million": round(slope),
     }
-    good = not (exited or sender.unanswered_ping_count or report["tracebacks"])
-    judged = args.rest and args.count >= MIN_MESSAGES_FOR_LEAK_CHECK
-    return report, good and (not judged or slope < MAX_LEAK_BYTES_PER_MILLION_MESSAGES)
+    passed = not (exited or sender.unanswered_ping_count or report["tracebacks"])
+    checks_leak = args.rest and args.count >= MIN_MESSAGES_FOR_LEAK_CHECK
+    return report, passed and (not checks_leak or slope < MAX_LEAK_BYTES_PER_MILLION_MESSAGES)
 
 
 def main() -> int:
@@ -222,13 +222,13 @@ def main() -> int:
         help="seconds of silence before memory is read; 0: do not judge memory",
     )
     args = parser.parse_args()
-    private = enter_private_network()
-    if not private:
+    is_isolated = enter_private_network()
+    if not is_isolated:
         print("no network namespace allowed: foreign hosts are left out", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="mutate-") as directory:
-        report, good = run(args, Path(directory), private)
+        report, passed = run(args, Path(directory), is_isolated)
     print(json.dumps(report))
-    return 0 if good else 1
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

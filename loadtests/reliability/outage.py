@@ -104,15 +104,15 @@ class OutageRun:
 
     def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
-        item = max(MIN_MEASUREMENT_S, seconds / 2)
+        phase_s = max(MIN_MEASUREMENT_S, seconds / 2)
         result: dict[str, Any] = {"seconds": seconds}
         for mode, rate, load_options in (
             ("refresh", REGISTERS_PER_S, ("-a", PASSWORD)),
             ("call", CALLS_PER_S, ("-a", PASSWORD)),
         ):
-            options = ("-u", self.user_count, "-d", item, "-r", rate, *load_options)
+            options = ("-u", self.user_count, "-d", phase_s, "-r", rate, *load_options)
             report = run_load_generator(
-                self.server, mode, *options, strict=False, timeout=item + 120
+                self.server, mode, *options, strict=False, timeout=phase_s + 120
             )
             if report["gave_up"] or report["refused"] or report["statuses"]:
                 self.failures.append(f"{name}: {mode}: {report}")
@@ -131,26 +131,26 @@ class OutageRun:
         """Measure latency before and during a database outage, end the outage, and wait until the
         server has written its queued changes.
         """
-        before = self.measure_traffic_latency(f"before {name}", min(seconds, 10.0))
+        baseline = self.measure_traffic_latency(f"before {name}", min(seconds, 10.0))
         begin()
-        ends = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         during = self.measure_traffic_latency(name, seconds)
         if with_unknown_user:
             self.check_unknown_user(name)
-        time.sleep(max(0.0, ends - time.monotonic()))
+        time.sleep(max(0.0, deadline - time.monotonic()))
         during["pending"] = self.server.ctl("db_status")["pending"]
         end()
-        started = time.monotonic()
+        started_at = time.monotonic()
         if not self.wait_for_queued_writes():
             self.failures.append(f"{name}: not drained: {self.server.ctl('db_status')}")
-        during["drained_after_s"] = round(time.monotonic() - started, 1)
+        during["drained_after_s"] = round(time.monotonic() - started_at, 1)
         for mode in ("refresh", "call"):
-            baseline_ms, has = before[mode]["p99_ms"], during[mode]["p99_ms"]
-            if has > max(
+            baseline_ms, p99_ms = baseline[mode]["p99_ms"], during[mode]["p99_ms"]
+            if p99_ms > max(
                 MAX_P99_LATENCY_INCREASE_FACTOR * baseline_ms, baseline_ms + LATENCY_TOLERANCE_MS
             ):
                 self.failures.append(
-                    f"{name}: {mode}: p99 {baseline_ms} ms before, {has} ms during"
+                    f"{name}: {mode}: p99 {baseline_ms} ms before, {p99_ms} ms during"
                 )
 
     def first_database_status(self) -> dict[str, Any]:
@@ -187,14 +187,14 @@ class OutageRun:
             "SELECT CONCAT(username, '@', domain), contact, cseq FROM location", self.database_name
         )
         stored = {tuple(line.split("\t")) for line in rows.splitlines()}
-        shown = {
+        listed = {
             (aor, contact["Contact"], str(contact["Cseq"]))
             for aor, contacts in self.server.bindings().items()
             for contact in contacts
         }
-        self.results["registered"] = len(shown)
-        if stored != shown:
-            self.failures.append(f"rows differ: {sorted(stored ^ shown)[:4]}")
+        self.results["registered"] = len(listed)
+        if stored != listed:
+            self.failures.append(f"rows differ: {sorted(stored ^ listed)[:4]}")
         wait_until(lambda: not self.server.ctl("dlg_list")["Dialogs"], 10)
         count = "SELECT COUNT(*) FROM dialog"
         if not wait_until(lambda: self.database.sql(count, self.database_name) == "0\n", 5):
@@ -233,14 +233,16 @@ def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
     """Run each kind of database outage in turn."""
     database = run.database
 
-    def refuse() -> None:
-        change = f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'; KILL USER {USER}"
-        database.sql(change)
+    def deny_access() -> None:
+        alter_user = f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'; KILL USER {USER}"
+        database.sql(alter_user)
 
     run.run_outage("dead", args.dead, lambda: database.signal(signal.SIGKILL), database.start)
-    stop, go_on = signal.SIGSTOP, signal.SIGCONT
-    run.run_outage("hung", args.hung, lambda: database.signal(stop), lambda: database.signal(go_on))
-    run.run_outage("refused", args.other, refuse, database.create_user)
+    stop, resume = signal.SIGSTOP, signal.SIGCONT
+    run.run_outage(
+        "hung", args.hung, lambda: database.signal(stop), lambda: database.signal(resume)
+    )
+    run.run_outage("refused", args.other, deny_access, database.create_user)
     if can_mount_filesystems():
         run.run_outage(
             "full",
@@ -261,12 +263,14 @@ def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[
         run = OutageRun(Path(directory), users.database, [users.url], args.users)
         with run_server_and_check(run):
             run_outages(run, args)
-        spare = f"sqlite:///{directory}/spare.db"
-        create_tables(spare)
-        second = OutageRun(Path(directory), users.database, [users.url, spare], args.users)
-        with run_server_and_check(second):
-            check_database_failover(second, users, args.other)
-        return run.results | second.results, run.failures + second.failures
+        spare_url = f"sqlite:///{directory}/spare.db"
+        create_tables(spare_url)
+        failover_run = OutageRun(
+            Path(directory), users.database, [users.url, spare_url], args.users
+        )
+        with run_server_and_check(failover_run):
+            check_database_failover(failover_run, users, args.other)
+        return run.results | failover_run.results, run.failures + failover_run.failures
 
 
 def check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: float) -> None:
@@ -287,8 +291,8 @@ def main() -> int:
     parser = build_option_parser(__doc__, dead=120.0, hung=30.0, other=15.0, users=500, idle=0.0)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
-    found, failures = measure_all_outages(args)
-    text = json.dumps({"domain": DOMAIN, **found, "failures": failures}, indent=2)
+    results, failures = measure_all_outages(args)
+    text = json.dumps({"domain": DOMAIN, **results, "failures": failures}, indent=2)
     print(text)
     if args.json is not None:
         args.json.write_text(text)

@@ -65,9 +65,9 @@ class GeneratedClient(ApiClient):
         body_arguments = (
             {} if body is None else {"body": getattr(models, model.__name__).from_dict(body)}
         )
-        url, direct = f"http://127.0.0.1:{self.port}", {"trust_env": False}
+        url, no_proxy = f"http://127.0.0.1:{self.port}", {"trust_env": False}
         with package.AuthenticatedClient(
-            url, TOKEN, raise_on_unexpected_status=True, verify_ssl=False, httpx_args=direct
+            url, TOKEN, raise_on_unexpected_status=True, verify_ssl=False, httpx_args=no_proxy
         ) as client:
             response = module.sync_detailed(*segments, client=client, **body_arguments)
         parsed = response.parsed and response.parsed.to_dict()
@@ -75,12 +75,12 @@ class GeneratedClient(ApiClient):
 
 
 def run_python_env_tool(
-    directory: Path, tool: str, *words: str
+    directory: Path, tool: str, *arguments: str
 ) -> subprocess.CompletedProcess[str]:
     """Run the command-line program `tool` that is installed next to the current Python
     interpreter.
     """
-    command = [str(Path(sys.executable).with_name(tool)), *words]
+    command = [str(Path(sys.executable).with_name(tool)), *arguments]
     environment = os.environ | {"no_proxy": "*", "NO_PROXY": "*"}
     return subprocess.run(
         command, cwd=directory, env=environment, capture_output=True, text=True, check=False
@@ -93,27 +93,27 @@ def generate_client(api: ApiClient, directory: Path) -> None:
     OpenAPIV31SpecValidator(document).validate()
     (directory / "openapi.json").write_text(json.dumps(document))
     (directory / "generator.json").write_text('{"post_hooks": []}')
-    done = run_python_env_tool(
+    result = run_python_env_tool(
         *(directory, "openapi-python-client", "generate", "--path=openapi.json", "--meta=none"),
         *(f"--output-path={CLIENT_PACKAGE}", "--config=generator.json", "--fail-on-warning"),
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
     sys.path.append(str(directory))
 
 
 def run_schemathesis(api: ApiClient, directory: Path, args: argparse.Namespace) -> tuple[int, bool]:
     """Run schemathesis with all its checks; return the number of requests and whether it passed."""
     (directory / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
-    done = run_python_env_tool(
+    result = run_python_env_tool(
         *(directory, "schemathesis", "run", f"http://127.0.0.1:{api.port}/api/v1/openapi.json"),
         *("--checks=all", f"--header=Authorization: Bearer {TOKEN}", "--no-color"),
         *(f"--max-examples={args.examples}", f"--phases={args.phases}", f"--seed={args.seed}"),
         *(f"--include-path-regex={args.paths}", "--request-timeout=60"),
         "--suppress-health-check=all",
     )
-    print(done.stdout, done.stderr, file=sys.stderr)
-    generated = re.search(r"(\d+) generated", done.stdout)
-    return int(generated[1]) if generated else 0, done.returncode == 0
+    print(result.stdout, result.stderr, file=sys.stderr)
+    generated = re.search(r"(\d+) generated", result.stdout)
+    return int(generated[1]) if generated else 0, result.returncode == 0
 
 
 @contextmanager
@@ -142,8 +142,11 @@ def check_database_kind(
 ) -> tuple[Report, bool]:
     """Run all checks on one kind of database."""
     report: Report = {}
-    with empty_databases(kind, directory) as create:
-        layouts = {"shared": [create("shared")] * 2, "replicated": [create("one"), create("two")]}
+    with empty_databases(kind, directory) as create_database:
+        layouts = {
+            "shared": [create_database("shared")] * 2,
+            "replicated": [create_database("one"), create_database("two")],
+        }
         for layout, urls in layouts.items():
             with run_two_node_cluster(directory / f"{kind}-{layout}", urls) as (api, nodes):
                 if not (directory / CLIENT_PACKAGE).exists():
@@ -155,9 +158,11 @@ def check_database_kind(
                 report[f"{layout}_peer_delay_max_s"] = round(max(effects.propagation_delays_s), 2)
                 if layout == "shared":
                     report["requests"], is_conforming = run_schemathesis(api, directory, args)
-                    checked = nodes[0].run_command("db", "check", "-c", str(nodes[0].config_path))
+                    check_result = nodes[0].run_command(
+                        "db", "check", "-c", str(nodes[0].config_path)
+                    )
                     report["unusable_rows"] = re.findall(
-                        r".*\b(?:dr_\w+|address) \d+ [^:]+:.*", checked.stdout
+                        r".*\b(?:dr_\w+|address) \d+ [^:]+:.*", check_result.stdout
                     )
                     report["failures_logged"] = nodes[0].log.count("API request failed")
     return report, is_conforming and not (report["unusable_rows"] or report["failures_logged"])

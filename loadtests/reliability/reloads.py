@@ -78,8 +78,8 @@ class ReloadTestRun:
         self.settings = server.config_path.read_text()
         self.policy = (PROJECT_ROOT / "conf" / "routing.py").read_text()
         slice_s = 4.0 if args.times > 50 else 1.5
-        load = TrafficProfile(args.phones, args.calls_per_second, rate, 5_000, slice_s)
-        self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
+        profile = TrafficProfile(args.phones, args.calls_per_second, rate, 5_000, slice_s)
+        self.traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
         self.broken_config_variants = itertools.cycle(
             [
                 *((self.settings.replace(*pair), "") for pair in BROKEN_SETTINGS),
@@ -102,25 +102,25 @@ class ReloadTestRun:
 
     async def reload(self, reload_number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
-        broken = reload_number % BREAK_EVERY_NTH_RELOAD == BREAK_EVERY_NTH_RELOAD - 1
+        is_broken = reload_number % BREAK_EVERY_NTH_RELOAD == BREAK_EVERY_NTH_RELOAD - 1
         self.write_config_files(
-            reload_number, *(next(self.broken_config_variants) if broken else ())
+            reload_number, *(next(self.broken_config_variants) if is_broken else ())
         )
         before = self.reload_counts()
-        began = time.monotonic()
+        started_at = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
         while (after := self.reload_counts()) == before:
-            if time.monotonic() > began + WAIT_TIMEOUT_S:
+            if time.monotonic() > started_at + WAIT_TIMEOUT_S:
                 self.problems.append(f"reload {reload_number}: neither taken nor refused")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
-        self.reload_durations_s.append(time.monotonic() - began)
-        taken, refused = (now - then for now, then in zip(after, before, strict=True))
-        if (taken, refused) != ((0, 1) if broken else (1, 0)):
-            self.problems.append(f"reload {reload_number}: {taken} taken, {refused} refused")
-        self.config_revision += taken
+        self.reload_durations_s.append(time.monotonic() - started_at)
+        applied, rejected = (new - old for new, old in zip(after, before, strict=True))
+        if (applied, rejected) != ((0, 1) if is_broken else (1, 0)):
+            self.problems.append(f"reload {reload_number}: {applied} taken, {rejected} refused")
+        self.config_revision += applied
         while set(config_revisions(self.server).values()) != {self.config_revision}:
-            if time.monotonic() > began + WAIT_TIMEOUT_S:
+            if time.monotonic() > started_at + WAIT_TIMEOUT_S:
                 self.problems.append(
                     f"reload {reload_number}: editions {config_revisions(self.server)}"
                 )
@@ -129,18 +129,18 @@ class ReloadTestRun:
 
     def reload_counts(self) -> tuple[int, int]:
         """Return the numbers of applied and rejected reloads."""
-        found = read_statistics(self.server, *RELOAD_COUNTER_NAMES)
-        return found[RELOAD_COUNTER_NAMES[0]], found[RELOAD_COUNTER_NAMES[1]]
+        values = read_statistics(self.server, *RELOAD_COUNTER_NAMES)
+        return values[RELOAD_COUNTER_NAMES[0]], values[RELOAD_COUNTER_NAMES[1]]
 
     async def run(self) -> None:
         """Run all reloads under load and let the traffic finish."""
         await self.traffic.prepare()
         self.traffic.start()
         await asyncio.sleep(1.0)
-        every = max(1, self.args.times // RESOURCE_SAMPLE_COUNT)
+        sample_interval = max(1, self.args.times // RESOURCE_SAMPLE_COUNT)
         for reload_number in range(self.args.times):
             await self.reload(reload_number)
-            if reload_number % every == 0:
+            if reload_number % sample_interval == 0:
                 self.resource_samples.append(take_sample(self.server, float(reload_number)))
             if reload_number % 50 == 49:
                 summary = f"{reload_number + 1} reloads, {len(self.problems)} went wrong"
@@ -153,8 +153,8 @@ class ReloadTestRun:
 
 def measure_half_max_rate(server: Sipherd) -> float:
     """Measure the server's maximum rate of REGISTER refreshes, and return half of it."""
-    found = run_load_generator(server, "refresh", "-u", 5_000, "-d", 2)
-    return float(found["per_second"]) / 2
+    result = run_load_generator(server, "refresh", "-u", 5_000, "-d", 2)
+    return float(result["per_second"]) / 2
 
 
 def count_retransmissions(report: dict[str, Any]) -> int:
@@ -166,49 +166,51 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     """Run the test and return the report and whether it passed."""
     (directory / "policy.py").write_text((PROJECT_ROOT / "conf" / "routing.py").read_text())
     server = Sipherd(directory, capacity=LOCATION_CAPACITY, settings=ROUTING_SETTINGS)
-    began = time.monotonic()
+    started_at = time.monotonic()
     with server:
         rate = args.rate or measure_half_max_rate(server)
         reloads = ReloadTestRun(server, args, rate)
         asyncio.run(reloads.run())
         bindings = compare_bindings(reloads.traffic, read_contacts_by_user(server))
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
-        alive = processes.is_process_alive(server.pid)
+        is_alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    grew = second_half_growth_by_key(reloads.resource_samples, lambda item: item.memory_by_process)
+    growth = second_half_growth_by_key(
+        reloads.resource_samples, lambda item: item.memory_by_process
+    )
     files = second_half_growth_by_key(
         reloads.resource_samples, lambda item: item.open_fds_by_process
     )
-    ordered = sorted(reloads.reload_durations_s)
+    durations = sorted(reloads.reload_durations_s)
     report = {
         "times": args.times,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         "rate": round(rate),
         "edition": reloads.config_revision,
         "wrong": reloads.problems[:20],
-        "reload_p50_s": round(ordered[len(ordered) // 2], 3) if ordered else None,
-        "reload_max_s": round(ordered[-1], 3) if ordered else None,
+        "reload_p50_s": round(durations[len(durations) // 2], 3) if durations else None,
+        "reload_max_s": round(durations[-1], 3) if durations else None,
         "bindings": bindings,
         **traffic_report(reloads.traffic),
         **restarts,
-        "memory_growth_bytes": grew,
+        "memory_growth_bytes": growth,
         "descriptor_growth": files,
         "tracebacks": tracebacks,
-        "alive": alive,
+        "alive": is_alive,
     }
     if args.picture:
         draw_samples(reloads.resource_samples, args.picture, f"{args.times} reloads")
-    good = (
-        alive
+    passed = (
+        is_alive
         and not reloads.problems
         and not reloads.traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
         and count_retransmissions(report) <= args.repetitions
         and not any(restarts.values())
-        and max(grew.values(), default=0) < MAX_MEMORY_GROWTH_BYTES
+        and max(growth.values(), default=0) < MAX_MEMORY_GROWTH_BYTES
         and max(files.values(), default=0) < MAX_OPEN_FILE_GROWTH
     )
-    return report, good
+    return report, passed
 
 
 if __name__ == "__main__":

@@ -110,14 +110,16 @@ class SharedDatabaseSite:
         self.proxies = [[member.make_proxy() for member in members] for _ in range(2)]
         self.nodes: list[StorageNode] = []
         self.fault_event_counts: Counter[str] = Counter()
-        for number, cables in enumerate(self.proxies, 1):
+        for number, server_proxies in enumerate(self.proxies, 1):
             path = directory / f"{mode}{number}"
             path.mkdir()
-            by_cable = [
-                urls[cable.server_port].replace(f":{cable.server_port}/", f":{cable.port}/")
-                for cable in map(self.exit_stack.enter_context, map(run_proxy_in_thread, cables))
+            proxy_urls = [
+                urls[proxy.server_port].replace(f":{proxy.server_port}/", f":{proxy.port}/")
+                for proxy in map(
+                    self.exit_stack.enter_context, map(run_proxy_in_thread, server_proxies)
+                )
             ]
-            node = StorageNode(path, SETTINGS.format(urls=json.dumps(by_cable), mode=mode))
+            node = StorageNode(path, SETTINGS.format(urls=json.dumps(proxy_urls), mode=mode))
             node.config_path.write_text(
                 node.config_path.read_text().replace("[node]", f"[node]\nid = {number}")
             )
@@ -130,15 +132,15 @@ class SharedDatabaseSite:
 
     def apply_random_event(self, rng: random.Random) -> None:
         """Apply one random failure or recovery."""
-        at = rng.randrange(2)
-        node = self.nodes[at]
+        index = rng.randrange(2)
+        node = self.nodes[index]
         event = rng.choice(("cut", "mend", "storage", "server", "database"))
         self.fault_event_counts[event] += 1
         if event in {"cut", "mend"}:
-            self.set_database_link_cut(at, event == "cut")
+            self.set_database_link_cut(index, event == "cut")
         elif event == "server":
-            node.kill() if self.server_pid(at) else node.start()
-        elif event == "storage" and self.server_pid(at) and (pid := storage_pid_of(node)):
+            node.kill() if self.server_pid(index) else node.start()
+        elif event == "storage" and self.server_pid(index) and (pid := storage_pid_of(node)):
             with suppress(ProcessLookupError):  # just killed, but still listed
                 os.kill(pid, signal.SIGKILL)
         elif event == "database" and self.database.is_up:
@@ -148,18 +150,18 @@ class SharedDatabaseSite:
 
     def set_database_link_cut(self, index: int, is_cut: bool) -> None:
         """Cut or restore a server's links to the database."""
-        for cable in self.proxies[index]:
-            cable.is_link_down = is_cut
+        for proxy in self.proxies[index]:
+            proxy.is_link_down = is_cut
 
     def restore_all(self) -> None:
         """Undo all injected faults, and wait until both servers have written their pending changes
         to the database.
         """
         self.database.resume_or_restart()
-        for at in range(2):
-            self.set_database_link_cut(at, False)
-            if not self.server_pid(at):
-                self.nodes[at].start()
+        for index in range(2):
+            self.set_database_link_cut(index, False)
+            if not self.server_pid(index):
+                self.nodes[index].start()
         for node in self.nodes:
             wait_for(lambda node=node: try_ul_flush(node), RECOVERY_TIMEOUT_S)
 
@@ -171,8 +173,8 @@ class SharedDatabaseSite:
         """Stop the servers and the proxies."""
         for node in self.nodes:
             node.cleanup()
-        for at in range(2):
-            self.set_database_link_cut(at, False)
+        for index in range(2):
+            self.set_database_link_cut(index, False)
         self.exit_stack.close()
 
 
@@ -218,14 +220,12 @@ class RegisteringPhones:
 
     def send_register_batch(self) -> None:
         """Register or unregister half of the users at once; retry failures at the other server."""
-        chance = self.rng
-        registers_by_user = {
-            user: chance.random() < 0.6 for user in self.users if chance.random() < 0.5
-        }
-        server_by_user = {user: chance.randrange(2) for user in registers_by_user}
-        refused = self.send_registers(server_by_user, registers_by_user, chance.randrange(3))
+        rng = self.rng
+        registers_by_user = {user: rng.random() < 0.6 for user in self.users if rng.random() < 0.5}
+        server_by_user = {user: rng.randrange(2) for user in registers_by_user}
+        failed_users = self.send_registers(server_by_user, registers_by_user, rng.randrange(3))
         self.send_registers(
-            {user: 1 - server_by_user[user] for user in refused}, registers_by_user, 0
+            {user: 1 - server_by_user[user] for user in failed_users}, registers_by_user, 0
         )
 
     def send_registers(
@@ -235,30 +235,34 @@ class RegisteringPhones:
         who got no 200.
         """
         self.cseq += 1
-        pids = [self.site.server_pid(at) for at in range(2)]
-        for user, at in server_by_user.items():
+        pids = [self.site.server_pid(index) for index in range(2)]
+        for user, index in server_by_user.items():
             expires = 3_600 if registers_by_user[user] else 0
             port = self.sockets[0].port
-            self.sockets[at].send(build_register(user, port, cseq=self.cseq, expires=expires))
+            self.sockets[index].send(build_register(user, port, cseq=self.cseq, expires=expires))
             self.possible_registration_states[user].add(registers_by_user[user])
-        waiting, refused = set(server_by_user), set[str]()
-        ends = time.monotonic() + RESPONSE_TIMEOUT_S
-        while waiting and time.monotonic() < ends:
-            while answer := self.next_response():
-                status, user = answer
+        pending_users, failed_users = set(server_by_user), set[str]()
+        deadline = time.monotonic() + RESPONSE_TIMEOUT_S
+        while pending_users and time.monotonic() < deadline:
+            while response := self.next_response():
+                status, user = response
                 if status == 200:
                     self.possible_registration_states[user] = {registers_by_user[user]}
                     self.confirmed_cseq_by_user[user] = self.cseq if registers_by_user[user] else 0
                 else:
-                    refused.add(user)
-                waiting.discard(user)
-            gone = {at for at in range(2) if self.site.server_pid(at) != pids[at] or not pids[at]}
-            refused |= {user for user in waiting if server_by_user[user] in gone}
-            waiting -= refused
+                    failed_users.add(user)
+                pending_users.discard(user)
+            dead_servers = {
+                index
+                for index in range(2)
+                if self.site.server_pid(index) != pids[index] or not pids[index]
+            }
+            failed_users |= {user for user in pending_users if server_by_user[user] in dead_servers}
+            pending_users -= failed_users
             if failures:
                 failures -= 1
                 self.site.apply_random_event(self.rng)
-        return refused | waiting
+        return failed_users | pending_users
 
     def next_response(self) -> tuple[int, str] | None:
         """Return the status and user of the next final response to the latest batch of REGISTERs,
@@ -277,13 +281,13 @@ class RegisteringPhones:
         """Return an error message for each user whose database row does not match the last REGISTER
         that got a 200.
         """
-        rows, wrong = self.site.stored_cseq_by_user(), []
+        rows, errors = self.site.stored_cseq_by_user(), []
         for user in self.users:
             if (user in rows) not in self.possible_registration_states[user]:
-                wrong.append(f"{user} is {'back' if user in rows else 'missing'}")
+                errors.append(f"{user} is {'back' if user in rows else 'missing'}")
             elif rows.get(user, self.cseq) < self.confirmed_cseq_by_user[user]:
-                wrong.append(f"{user} has an old row")
-        return wrong
+                errors.append(f"{user} has an old row")
+        return errors
 
     def close(self) -> None:
         """Close the sockets."""
@@ -299,28 +303,30 @@ def run_one_round(phones: RegisteringPhones) -> list[str]:
     for _ in range(REGISTER_BATCHES_PER_ROUND):
         phones.send_register_batch()
     site.restore_all()
-    ends = time.monotonic() + SETTLE_TIMEOUT_S
-    while (wrong := phones.inconsistencies()) and time.monotonic() < ends:
+    deadline = time.monotonic() + SETTLE_TIMEOUT_S
+    while (errors := phones.inconsistencies()) and time.monotonic() < deadline:
         time.sleep(0.1)
     for number, node in enumerate(site.nodes, 1):
         wait_for(lambda node=node: try_ul_sync(node), RECOVERY_TIMEOUT_S)
-        differs = registered_users(node) ^ set(site.stored_cseq_by_user())
-        wrong += [f"server {number} and the rows differ: {user}" for user in sorted(differs)]
-    return wrong
+        differing_users = registered_users(node) ^ set(site.stored_cseq_by_user())
+        errors += [
+            f"server {number} and the rows differ: {user}" for user in sorted(differing_users)
+        ]
+    return errors
 
 
 def run(
     directory: Path, database: Database, mode: str, rounds: int, users: int, seed: int
 ) -> list[str]:
     """Run rounds until one fails, and return its inconsistencies."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     site = SharedDatabaseSite(directory, database, mode)
-    phones = RegisteringPhones(site, users, chance)
+    phones = RegisteringPhones(site, users, rng)
     try:
         site.restore_all()
-        for number in range(1, rounds + 1):
-            if wrong := run_one_round(phones):
-                return [f"{mode}, round {number}: {item}" for item in wrong]
+        for round_number in range(1, rounds + 1):
+            if errors := run_one_round(phones):
+                return [f"{mode}, round {round_number}: {item}" for item in errors]
         print(
             f"{mode}: {rounds} rounds, {dict(site.fault_event_counts)}, "
             f"answers {dict(phones.status_counts)}"
@@ -340,20 +346,20 @@ def main() -> int:
     args = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="sipherd-shared-"))
     database = DATABASE_CLASS_BY_NAME[args.store](directory)
-    wrong: list[str] = []
+    errors: list[str] = []
     try:
         database.start()
         for mode in args.mode or STORAGE_MODES:
-            wrong += run(directory, database, mode, args.rounds, args.users, args.seed)
+            errors += run(directory, database, mode, args.rounds, args.users, args.seed)
     finally:
         database.stop()
         if args.keep:
             print(f"kept: {directory}")
         else:
             shutil.rmtree(directory, ignore_errors=True)
-    for item in wrong[:20]:
-        print(f"FAILED {item}")
-    return 1 if wrong else 0
+    for error in errors[:20]:
+        print(f"FAILED {error}")
+    return 1 if errors else 0
 
 
 if __name__ == "__main__":

@@ -34,10 +34,10 @@ def simulate_random_seeds(seeds: range) -> dict[str, int]:
     summed counts.
     """
     command = [sys.executable, "-m", "tests.simulation.nodes", f"{seeds[0]}-{seeds[-1]}"]
-    done = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
-    if done.stderr:
-        raise SystemExit(f"{' '.join(command)} has crashed:\n{done.stderr}")
-    *violations, totals = done.stdout.splitlines()
+    result = subprocess.run(command, cwd=PROJECT_ROOT, capture_output=True, text=True, check=False)
+    if result.stderr:
+        raise SystemExit(f"{' '.join(command)} has crashed:\n{result.stderr}")
+    *violations, totals = result.stdout.splitlines()
     sys.stdout.writelines(f"{line}\n" for line in violations)
     sys.stdout.flush()
     return dict(json.loads(totals))
@@ -46,13 +46,13 @@ def simulate_random_seeds(seeds: range) -> dict[str, int]:
 def run_all_seeds(args: argparse.Namespace, _directory: Path) -> tuple[Report, bool]:
     seeds = range(args.first, args.first + args.seeds)
     parts = [
-        seeds[at : at + RANDOM_SEEDS_PER_PROCESS]
-        for at in range(0, len(seeds), RANDOM_SEEDS_PER_PROCESS)
+        seeds[start : start + RANDOM_SEEDS_PER_PROCESS]
+        for start in range(0, len(seeds), RANDOM_SEEDS_PER_PROCESS)
     ]
     totals: Counter[str] = Counter()
     with ThreadPoolExecutor(args.jobs) as threads:
-        for item in threads.map(simulate_random_seeds, parts):
-            totals.update(item)
+        for counts in threads.map(simulate_random_seeds, parts):
+            totals.update(counts)
     return dict(totals), not totals["failed_seeds"]
 
 

@@ -78,8 +78,8 @@ class CustomerPhone(Callee):
 
     async def register(self) -> bool:
         """Register once with digest authentication; return True on 200."""
-        answer = await self.registrant.send_register(600, WAIT_TIMEOUT_S)
-        if answer is None or answer.status != 200:
+        response = await self.registrant.send_register(600, WAIT_TIMEOUT_S)
+        if response is None or response.status != 200:
             return False
         self.registered_at = time.monotonic()
         return True
@@ -188,29 +188,27 @@ class TwoSiteDeployment:
         self.hosts: dict[int, SimulatedHost] = {}
         for site, numbers in enumerate(NODES_BY_SITE):
             for node_number in numbers:
-                machine = SimulatedHost(
+                host = SimulatedHost(
                     network,
                     node_number,
                     directory,
                     keepalived.build_boot_script(sipherd_binary_path()),
                 )
-                self.hosts[node_number] = machine
-                machine.disk_dir.joinpath("sipherd.toml").write_text(
+                self.hosts[node_number] = host
+                host.disk_dir.joinpath("sipherd.toml").write_text(
                     build_node_config(site, node_number)
                 )
-                machine.disk_dir.joinpath("policy.py").write_text(
-                    POLICY.replace("LIMIT", str(limit))
-                )
+                host.disk_dir.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
                 text = keepalived.build_keepalived_config(
                     virtual=SITE_VIRTUAL_IPS[site], router=site + 1
                 )
-                machine.disk_dir.joinpath("keepalived.conf").write_text(text)
-                copy(path, machine.disk_dir)
+                host.disk_dir.joinpath("keepalived.conf").write_text(text)
+                copy(path, host.disk_dir)
 
     def start(self) -> None:
         """Boot all hosts and wait until both sites are serving."""
-        for machine in self.hosts.values():
-            machine.start()
+        for host in self.hosts.values():
+            host.start()
         if not wait_until(self.are_serving, 240.0, 0.5):
             health = {
                 node_number: self.run_sipherd_command(node_number, "health")
@@ -227,22 +225,28 @@ class TwoSiteDeployment:
     def virtual_ip_holder(self, site: int) -> int:
         """Return the node that holds a site's virtual IP, or 0 if none does."""
         for node_number in NODES_BY_SITE[site]:
-            found = self.hosts[node_number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
-            if f" {SITE_VIRTUAL_IPS[site]}/" in found:
+            output = self.hosts[node_number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
+            if f" {SITE_VIRTUAL_IPS[site]}/" in output:
                 return node_number
         return 0
 
-    def run_sipherd_command(self, node_number: int, command: str, *words: str) -> str:
+    def run_sipherd_command(self, node_number: int, command: str, *arguments: str) -> str:
         """Run a `sipherd` command on a node and return its output."""
-        words = (str(sipherd_binary_path()), command, "-c", "/run/sipherd/sipherd.toml", *words)
-        return self.hosts[node_number].run(*words).strip()
+        arguments = (
+            str(sipherd_binary_path()),
+            command,
+            "-c",
+            "/run/sipherd/sipherd.toml",
+            *arguments,
+        )
+        return self.hosts[node_number].run(*arguments).strip()
 
     def has_registered_users(self, node_number: int, phones: int) -> bool:
         """Return True if the number of registered users on a node equals `phones`."""
-        found = json.loads(
+        statistics = json.loads(
             self.run_sipherd_command(node_number, "ctl", "get_statistics", "registered_users")
         )
-        return int(found["usrloc:registered_users"]) == phones
+        return int(statistics["usrloc:registered_users"]) == phones
 
     def customer_call_counts(self) -> list[int]:
         """Return the number of the test customer's active calls, as counted by each node's dialog
@@ -260,16 +264,16 @@ class TwoSiteDeployment:
 
     def cdr_counts_by_call_id(self) -> Counter[str]:
         """Return the number of CDRs for each Call-ID."""
-        found: Counter[str] = Counter()
-        for machine in self.hosts.values():
-            path = machine.disk_dir / "cdr.jsonl"
+        counts: Counter[str] = Counter()
+        for host in self.hosts.values():
+            path = host.disk_dir / "cdr.jsonl"
             if path.exists():
-                found.update(json.loads(row)["call_id"] for row in path.read_text().splitlines())
-        return found
+                counts.update(json.loads(row)["call_id"] for row in path.read_text().splitlines())
+        return counts
 
     def stop(self) -> None:
-        for machine in self.hosts.values():
-            machine.cut_power()
+        for host in self.hosts.values():
+            host.cut_power()
 
 
 def build_node_config(site: int, node_number: int) -> str:
@@ -317,8 +321,8 @@ class SiteMonitor:
         """Send 20 OPTIONS pings per second and record the longest gap between responses."""
         phone_socket.default_handler = self.on_ping_response
         self.answered_at = time.monotonic()
-        for node_number in range(1_000_000):
-            phone_socket.send_options_ping(f"p{node_number}")
+        for number in range(1_000_000):
+            phone_socket.send_options_ping(f"p{number}")
             await asyncio.sleep(0.05)
             self.silence = max(self.silence, time.monotonic() - self.answered_at)
 
@@ -327,11 +331,11 @@ class SiteMonitor:
 
     async def keep_calling(self) -> None:
         """Make calls one after the other and count the failures."""
-        for node_number in range(1_000_000):
-            caller, callee = (self.phones[(node_number + n) % len(self.phones)] for n in range(2))
-            began = time.monotonic()
+        for number in range(1_000_000):
+            caller, callee = (self.phones[(number + n) % len(self.phones)] for n in range(2))
+            started_at = time.monotonic()
             status, call = await caller.call(callee.user)
-            self.slowest = max(self.slowest, time.monotonic() - began)
+            self.slowest = max(self.slowest, time.monotonic() - started_at)
             self.calls += 1
             self.lost += status != 200 or await call.send_request("BYE") != 200
             await asyncio.sleep(0.05)
@@ -346,30 +350,32 @@ async def call_across_sites(
     expected = len(phones)
     pairs = [(phones[n], phones[(n + 1 + n % 3) % expected]) for n in range(expected)]
     results = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
-    up = [status == 200 for status, _ in results].count(True)
-    counted = lambda: sites.customer_call_counts() == [expected] * len(sites.hosts)  # noqa: E731
-    await asyncio.to_thread(wait_until, counted, 10.0, 0.2)
+    up_count = [status == 200 for status, _ in results].count(True)
+    are_all_counted = lambda: sites.customer_call_counts() == [expected] * len(sites.hosts)  # noqa: E731
+    await asyncio.to_thread(wait_until, are_all_counted, 10.0, 0.2)
     sizes = await asyncio.to_thread(sites.customer_call_counts)
     challenged_once = [phone.challenged_calls for phone in phones].count(1)
-    over = [(await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])]
-    ended = await asyncio.gather(*(call.send_request("BYE") for _, call in results))
+    over_limit_statuses = [
+        (await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])
+    ]
+    bye_statuses = await asyncio.gather(*(call.send_request("BYE") for _, call in results))
     ids = [call.call_id for _, call in results]
-    recorded = lambda: [sites.cdr_counts_by_call_id()[call_id] for call_id in ids].count(1)  # noqa: E731
-    await asyncio.to_thread(wait_until, lambda: recorded() == expected, 20.0, 0.2)
+    have_one_cdr = lambda: [sites.cdr_counts_by_call_id()[call_id] for call_id in ids].count(1)  # noqa: E731
+    await asyncio.to_thread(wait_until, lambda: have_one_cdr() == expected, 20.0, 0.2)
     await asyncio.sleep(2.0)  # give duplicates time to appear
-    rang = [
+    rang_once = [
         call_id in callee.calls and not callee.counters.merged_request_count
         for (_, callee), call_id in zip(pairs, ids, strict=True)
     ]
     return {
         "calls": expected,
-        "up": up,
-        "ended": ended.count(200),
-        "rang_once": sum(rang),
+        "up": up_count,
+        "ended": bye_statuses.count(200),
+        "rang_once": sum(rang_once),
         "asked_once": challenged_once,
         "counted_at_each_node": sizes,
-        "over_the_limit": over,
-        "recorded_once": recorded(),
+        "over_the_limit": over_limit_statuses,
+        "recorded_once": have_one_cdr(),
     }
 
 
@@ -379,39 +385,41 @@ async def power_off_first_site(
     """Power off the servers of the first site one after the other, and return the effects on the
     phones of both sites.
     """
-    lost, spared = phones[::2], phones[1::2]
-    staying = [asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones]
-    caller, *customer_phones = spared
-    watch = SiteMonitor(customer_phones)
-    line = await SharedPhoneSocket.open((SITE_VIRTUAL_IPS[1], 5060), BEHIND_NAT_PHONE_IP)
-    staying += [
-        asyncio.ensure_future(watch.keep_pinging(line)),
-        asyncio.ensure_future(watch.keep_calling()),
+    first_site_phones, second_site_phones = phones[::2], phones[1::2]
+    refresh_tasks = [
+        asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones
+    ]
+    caller, *customer_phones = second_site_phones
+    monitor = SiteMonitor(customer_phones)
+    phone_socket = await SharedPhoneSocket.open((SITE_VIRTUAL_IPS[1], 5060), BEHIND_NAT_PHONE_IP)
+    refresh_tasks += [
+        asyncio.ensure_future(monitor.keep_pinging(phone_socket)),
+        asyncio.ensure_future(monitor.keep_calling()),
     ]
     holder = await asyncio.to_thread(sites.virtual_ip_holder, 0)
     await asyncio.sleep(FAULT_FREE_BASELINE_S)
-    seen = {"other_site_before": watch.results()}
-    watch.reset_measurements()
+    report = {"other_site_before": monitor.results()}
+    monitor.reset_measurements()
     for scope, node_number in (("server", holder), ("site", sum(NODES_BY_SITE[0]) - holder)):
         await asyncio.to_thread(sites.hosts[node_number].cut_power)
-        began = time.monotonic()
-        status, call = await caller.call(lost[0].user)
-        seen[f"{scope}_lost"] = {"call_to_it": status, "after_s": seconds_since(began)}
+        started_at = time.monotonic()
+        status, call = await caller.call(first_site_phones[0].user)
+        report[f"{scope}_lost"] = {"call_to_it": status, "after_s": seconds_since(started_at)}
         if status == 200:
             await call.send_request("BYE")
-        while any(phone.registered_at < began for phone in lost):
+        while any(phone.registered_at < started_at for phone in first_site_phones):
             await asyncio.sleep(0.05)
-        seen[f"{scope}_lost"]["registered_again_s"] = seconds_since(began)
-        reached = [await caller.call(phone.user) for phone in lost]
-        seen[f"{scope}_lost"]["reached"] = [status for status, _ in reached].count(200)
+        report[f"{scope}_lost"]["registered_again_s"] = seconds_since(started_at)
+        call_results = [await caller.call(phone.user) for phone in first_site_phones]
+        report[f"{scope}_lost"]["reached"] = [status for status, _ in call_results].count(200)
         await asyncio.gather(
-            *(call.send_request("BYE") for status, call in reached if status == 200)
+            *(call.send_request("BYE") for status, call in call_results if status == 200)
         )
-    for task in staying:
+    for task in refresh_tasks:
         task.cancel()
-    await asyncio.gather(*staying, return_exceptions=True)
-    line.close()
-    return {**seen, "other_site": watch.results()}
+    await asyncio.gather(*refresh_tasks, return_exceptions=True)
+    phone_socket.close()
+    return {**report, "other_site": monitor.results()}
 
 
 def seconds_since(started_at: float) -> float:
@@ -423,23 +431,23 @@ async def run_phases(
     sites: TwoSiteDeployment, users: list[str], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Register the phones, run the calls and the outages, and return the results."""
-    both = [(address, 5060) for address in SITE_VIRTUAL_IPS]
+    site_addresses = [(address, 5060) for address in SITE_VIRTUAL_IPS]
     phones = []
-    for node_number, user in enumerate(users):
-        first = node_number % 2
-        where = [both[first], both[1 - first]]
+    for index, user in enumerate(users):
+        home_site = index % 2
+        servers = [site_addresses[home_site], site_addresses[1 - home_site]]
         phones.append(
-            CustomerPhone(user, await SharedPhoneSocket.open(where[0], BEHIND_NAT_PHONE_IP), where)
+            CustomerPhone(
+                user, await SharedPhoneSocket.open(servers[0], BEHIND_NAT_PHONE_IP), servers
+            )
         )
     if not all(await asyncio.gather(*(phone.register() for phone in phones))):
         raise ServerFailed("not everybody could register")
 
-    def knows():
-        return all(
-            sites.has_registered_users(node_number, len(phones)) for node_number in sites.hosts
-        )
+    def has_all_users():
+        return all(sites.has_registered_users(index, len(phones)) for index in sites.hosts)
 
-    if not await asyncio.to_thread(wait_until, knows, 10.0, 0.1):
+    if not await asyncio.to_thread(wait_until, has_all_users, 10.0, 0.1):
         raise ServerFailed("not every node knows everybody")
     try:
         return {
@@ -453,26 +461,26 @@ async def run_phases(
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    users = [f"u{node_number}" for node_number in range(args.phones)]
+    users = [f"u{number}" for number in range(args.phones)]
     directory.chmod(0o755)
     with NamespaceNetwork(nodes=4) as network, create_nat_network(network):
         sites = TwoSiteDeployment(network, directory, args.phones, users)
         try:
             sites.start()
             with network.in_namespace(BEHIND_NAT_NAMESPACE):
-                seen = asyncio.run(run_phases(sites, users, args))
+                report = asyncio.run(run_phases(sites, users, args))
         finally:
             sites.stop()
-    count, other = args.phones, seen["other_site"]
-    good = (
-        {seen[item] for item in ("up", "ended", "rang_once", "asked_once", "recorded_once")}
+    count, other_site = args.phones, report["other_site"]
+    passed = (
+        {report[item] for item in ("up", "ended", "rang_once", "asked_once", "recorded_once")}
         == {count}
-        and seen["counted_at_each_node"] == [count] * 4
-        and seen["over_the_limit"] == [486, 486]
-        and seen["server_lost"]["reached"] == seen["site_lost"]["reached"] == (count + 1) // 2
-        and not other["calls_lost"]
+        and report["counted_at_each_node"] == [count] * 4
+        and report["over_the_limit"] == [486, 486]
+        and report["server_lost"]["reached"] == report["site_lost"]["reached"] == (count + 1) // 2
+        and not other_site["calls_lost"]
     )
-    return seen, good
+    return report, passed
 
 
 if __name__ == "__main__":

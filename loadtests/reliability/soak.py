@@ -71,13 +71,13 @@ class SoakTestRun:
     usage.
     """
 
-    def __init__(self, server: Sipherd, args: argparse.Namespace, private: bool) -> None:
+    def __init__(self, server: Sipherd, args: argparse.Namespace, is_isolated: bool) -> None:
         self.server, self.args = server, args
-        chance = random.Random(args.seed)
+        rng = random.Random(args.seed)
         users = 5_000
-        load = TrafficProfile(args.phones, args.calls_per_second, args.rate, users, args.slice)
-        self.traffic = BackgroundTraffic(server, load, chance)
-        self.fuzz_sender = FuzzMessageSender(server, args.seed, private)
+        profile = TrafficProfile(args.phones, args.calls_per_second, args.rate, users, args.slice)
+        self.traffic = BackgroundTraffic(server, profile, rng)
+        self.fuzz_sender = FuzzMessageSender(server, args.seed, is_isolated)
         self.resource_samples: list[ResourceSample] = []
         self.cpu_seconds: list[float] = []  # the server's CPU time at each sample
         self.abandoned_binding_count = 0
@@ -89,7 +89,7 @@ class SoakTestRun:
         self.fuzz_sender.register_callee()
         await self.traffic.prepare()
         self.traffic.start()
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.traffic.spawn(self._abandon_bindings())
         self.traffic.spawn(self._send_mutated_messages())
         ports = ("-f", free_port(2))  # own ports, because the other generator runs concurrently
@@ -98,21 +98,23 @@ class SoakTestRun:
                 [("options", "-r", self.args.rate / 4, *ports)]
             )
         )
-        while (at := time.monotonic() - began) < 60 * self.args.minutes:
-            self.resource_samples.append(take_sample(self.server, at, tuple(LABEL_BY_METRIC)))
+        while (elapsed_s := time.monotonic() - started_at) < 60 * self.args.minutes:
+            self.resource_samples.append(
+                take_sample(self.server, elapsed_s, tuple(LABEL_BY_METRIC))
+            )
             self.cpu_seconds.append(processes.tree_cpu_seconds(self.server.pid))
-            self._print_progress(at)
+            self._print_progress(elapsed_s)
             await asyncio.sleep(self.args.every)
         await self.traffic.finish()
 
-    def _print_progress(self, at: float) -> None:
+    def _print_progress(self, elapsed_s: float) -> None:
         last = self.resource_samples[-1]
         memory = sum(last.memory_by_process.values()) / MEGABYTE
         summary = ", ".join(
             f"{last.metrics.get(name, 0)} {word}" for name, word in LABEL_BY_METRIC.items()
         )
         failures = len(self.traffic.counters.failures)
-        line = f"{at:6.0f} s: {memory:.1f} MB, {summary}, {failures} failures"
+        line = f"{elapsed_s:6.0f} s: {memory:.1f} MB, {summary}, {failures} failures"
         print(line, file=sys.stderr, flush=True)
 
     async def _abandon_bindings(self) -> None:
@@ -121,8 +123,10 @@ class SoakTestRun:
         while not traffic.is_stopping:
             await asyncio.sleep(1 / ABANDONED_BINDINGS_PER_S)
             self.abandoned_binding_count += 1
-            line = traffic.phone_sockets[self.abandoned_binding_count % SOCKET_COUNT]
-            phone = Registrant(f"ghost{self.abandoned_binding_count}", line, traffic.counters)
+            phone_socket = traffic.phone_sockets[self.abandoned_binding_count % SOCKET_COUNT]
+            phone = Registrant(
+                f"ghost{self.abandoned_binding_count}", phone_socket, traffic.counters
+            )
             traffic.spawn(phone.register(ABANDONED_BINDING_EXPIRES_S))
 
     async def _send_mutated_messages(self) -> None:
@@ -137,62 +141,66 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     """Return how much memory, open files and other metrics grew in the second half of the run, and
     whether that growth is acceptable.
     """
-    half = samples[len(samples) // 2 :]
-    hours = max(1.0 / 60, (half[-1].elapsed_s - half[0].elapsed_s) / HOUR_S) if half else 1.0
+    second_half = samples[len(samples) // 2 :]
+    hours = (
+        max(1.0 / 60, (second_half[-1].elapsed_s - second_half[0].elapsed_s) / HOUR_S)
+        if second_half
+        else 1.0
+    )
     memory = second_half_growth_by_key(samples, lambda item: item.memory_by_process)
     files = second_half_growth_by_key(samples, lambda item: item.open_fds_by_process)
     metric_growth = second_half_growth_by_key(samples, lambda item: item.metrics)
-    usual = {
-        name: sum(item.metrics.get(name, 0) for item in half) / max(1, len(half))
+    averages = {
+        name: sum(item.metrics.get(name, 0) for item in second_half) / max(1, len(second_half))
         for name in LABEL_BY_METRIC
     }
-    flat = {
+    is_flat = {
         "memory": max(memory.values(), default=0) < max(MEGABYTE, MAX_LEAK_BYTES_PER_HOUR * hours),
         "descriptors": max(files.values(), default=0) < 1,
         "in_use": all(
-            grew <= MAX_RESOURCE_GROWTH_FRACTION * usual[name] + 20
-            for name, grew in metric_growth.items()
+            growth <= MAX_RESOURCE_GROWTH_FRACTION * averages[name] + 20
+            for name, growth in metric_growth.items()
         ),
     }
-    found = {
+    report = {
         "memory_growth_bytes": memory,
         "descriptor_growth": files,
         "in_use_growth": metric_growth,
-        "in_use_on_average": {name: round(value) for name, value in usual.items()},
-        "flat": flat,
+        "in_use_on_average": {name: round(value) for name, value in averages.items()},
+        "flat": is_flat,
     }
-    return found, all(flat.values())
+    return report, all(is_flat.values())
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    private = enter_private_network()
+    is_isolated = enter_private_network()
     server = Sipherd(directory, capacity=20_000, settings=SETTINGS)
     with server:
-        soak = SoakTestRun(server, args, private)
+        soak = SoakTestRun(server, args, is_isolated)
         asyncio.run(soak.run())
         bindings = compare_bindings(soak.traffic, read_contacts_by_user(server))
-        counted = server.statistics("sipherd:restarts", "sipherd:receive_drops")
-        check = server.run_table_check()
-        alive = (
+        statistics = server.statistics("sipherd:restarts", "sipherd:receive_drops")
+        table_check = server.run_table_check()
+        is_alive = (
             processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
         )
         tracebacks = server.count_tracebacks()
-    found, flat = check_growth(soak.resource_samples)
+    growth, is_flat = check_growth(soak.resource_samples)
     report = {
         "date": datetime.now(UTC).date().isoformat(),
         "minutes": args.minutes,
         "samples": len(soak.resource_samples),
-        **found,
+        **growth,
         **traffic_report(soak.traffic),
         "forgotten": soak.abandoned_binding_count,
         "spoilt": soak.fuzz_sender.sent_count,
         "good_unanswered": soak.fuzz_sender.unanswered_ping_count,
-        **counted,
+        **statistics,
         "bindings": bindings,
-        "table_clean": check.returncode == 0,
+        "table_clean": table_check.returncode == 0,
         "tracebacks": tracebacks,
-        "alive": alive,
+        "alive": is_alive,
     }
     if args.picture:
         draw_samples(
@@ -201,37 +209,39 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
             f"{args.minutes:g} minutes",
             build_cpu_usage_panel(soak),
         )
-    good = (
-        (flat or args.minutes < args.judge_from)
-        and alive
-        and check.returncode == 0
+    passed = (
+        (is_flat or args.minutes < args.judge_from)
+        and is_alive
+        and table_check.returncode == 0
         and not (
             soak.traffic.counters.failures or soak.fuzz_sender.unanswered_ping_count or tracebacks
         )
-        and not counted["sipherd:restarts"]
+        and not statistics["sipherd:restarts"]
         and not (bindings["missing"] or bindings["surplus"])
     )
-    return report, good
+    return report, passed
 
 
 def build_cpu_usage_panel(soak: SoakTestRun) -> ChartPanel:
     """Return a chart panel of the CPU usage between consecutive samples."""
-    samples, busy = soak.resource_samples, soak.cpu_seconds
-    spans = list(zip(samples, samples[1:], busy, busy[1:], strict=False))
-    used = [max(0.0, (b - a) / (late.elapsed_s - early.elapsed_s)) for early, late, a, b in spans]
-    return ChartPanel("processors", {"": used}, [late.elapsed_s for _, late, _, _ in spans])
+    samples, cpu_s = soak.resource_samples, soak.cpu_seconds
+    spans = list(zip(samples, samples[1:], cpu_s, cpu_s[1:], strict=False))
+    cpu_percent = [
+        max(0.0, (b - a) / (late.elapsed_s - early.elapsed_s)) for early, late, a, b in spans
+    ]
+    return ChartPanel("processors", {"": cpu_percent}, [late.elapsed_s for _, late, _, _ in spans])
 
 
 def print_table(soak: dict[str, Any]) -> None:
     """Print the growth per process and per metric as a table."""
     print(f"{soak['minutes']:g} minutes, {soak['date']}")
     print(f"{'process':24} {'grew in the second half, kB':>28} {'descriptors':>12}")
-    for name, grew in sorted(soak["memory_growth_bytes"].items()):
+    for name, growth in sorted(soak["memory_growth_bytes"].items()):
         files = soak["descriptor_growth"].get(name, 0)
-        print(f"{name.removeprefix('sipherd: '):24} {grew / 1024:28.0f} {files:12}")
-    for name, word in LABEL_BY_METRIC.items():
-        average, grew = soak["in_use_on_average"][name], soak["in_use_growth"].get(name, 0)
-        print(f"{word:24} {grew:28} of {average}")
+        print(f"{name.removeprefix('sipherd: '):24} {growth / 1024:28.0f} {files:12}")
+    for name, label in LABEL_BY_METRIC.items():
+        average, growth = soak["in_use_on_average"][name], soak["in_use_growth"].get(name, 0)
+        print(f"{label:24} {growth:28} of {average}")
 
 
 if __name__ == "__main__":

@@ -88,11 +88,11 @@ class PhoneGroup:
 
     async def start_traffic(self) -> None:
         """Establish all calls, or leave them ringing, and start pinging and registering."""
-        open_line = lambda: SharedPhoneSocket.open(self.server, self.host)  # noqa: E731
-        chance = random.Random(7)
-        callers = [await open_line() for _ in range(SOCKET_COUNT)]
+        open_socket = lambda: SharedPhoneSocket.open(self.server, self.host)  # noqa: E731
+        rng = random.Random(7)
+        callers = [await open_socket() for _ in range(SOCKET_COUNT)]
         phones = [
-            FailoverCallee(await open_line(), self.counters, chance, self.failover_events)
+            FailoverCallee(await open_socket(), self.counters, rng, self.failover_events)
             for _ in range(SOCKET_COUNT)
         ]
         users = [
@@ -100,9 +100,11 @@ class PhoneGroup:
             for n, phone in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
-        for node_number in range(self.call_count):
-            at, kind = node_number % SOCKET_COUNT, CALL_KINDS[node_number % len(CALL_KINDS)]
-            call = FailoverCall(callers[at], users[at].user, kind, phones[at])
+        for number in range(self.call_count):
+            socket_index, kind = number % SOCKET_COUNT, CALL_KINDS[number % len(CALL_KINDS)]
+            call = FailoverCall(
+                callers[socket_index], users[socket_index].user, kind, phones[socket_index]
+            )
             self.calls.append(call)
             self.tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(0.02)
@@ -110,8 +112,8 @@ class PhoneGroup:
             asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls)), WAIT_TIMEOUT_S
         )
         self.tasks += [
-            asyncio.ensure_future(self.keep_pinging(await open_line())),
-            asyncio.ensure_future(self.register_new_users(await open_line())),
+            asyncio.ensure_future(self.keep_pinging(await open_socket())),
+            asyncio.ensure_future(self.register_new_users(await open_socket())),
         ]
         await asyncio.sleep(1.0)
         self.reset_measurements()
@@ -128,8 +130,8 @@ class PhoneGroup:
     async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
         """Send OPTIONS pings continuously."""
         phone_socket.default_handler = self.on_probe_response
-        for node_number in range(1_000_000):
-            phone_socket.send_options_ping(f"p{node_number}")
+        for number in range(1_000_000):
+            phone_socket.send_options_ping(f"p{number}")
             await asyncio.sleep(PING_INTERVAL_S)
 
     def on_probe_response(self, response: Packet) -> None:
@@ -146,10 +148,10 @@ class PhoneGroup:
         """Register new users continuously."""
         phone_socket.default_handler = partial(respond_in_dialog, phone_socket, is_up=True)
         pending = set()
-        for node_number in range(1_000_000):
+        for number in range(1_000_000):
             if self.failover_events.virtual_ip_moved.is_set():
                 break
-            registrant = Registrant(f"new{node_number}", phone_socket, self.counters)
+            registrant = Registrant(f"new{number}", phone_socket, self.counters)
             self.newly_registered_users.append(registrant)
             pending.add(asyncio.ensure_future(registrant.register(3600)))
             await asyncio.sleep(REGISTER_INTERVAL_S)
@@ -157,11 +159,11 @@ class PhoneGroup:
 
     async def finish_and_report(self) -> dict[str, Any]:
         """Wait for recovery, end all calls, send a MESSAGE to each new user; return the results."""
-        began = time.monotonic()
-        while time.monotonic() < began + WAIT_TIMEOUT_S:
+        started_at = time.monotonic()
+        while time.monotonic() < started_at + WAIT_TIMEOUT_S:
             now = time.monotonic()
             if (
-                now - max(self.last_outage_ended_at, began) > OUTAGE_OVER_AFTER_STABLE_S
+                now - max(self.last_outage_ended_at, started_at) > OUTAGE_OVER_AFTER_STABLE_S
                 and now - self.last_response_at < 0.3
             ):
                 break
@@ -171,12 +173,14 @@ class PhoneGroup:
         self.failover_events.virtual_ip_moved.set()
         await asyncio.sleep(1.0)
         self.failover_events.hang_up_allowed.set()
-        probe, grow = self.tasks[-2:]
-        await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
-        probe.cancel()
+        ping_task, register_task = self.tasks[-2:]
+        await asyncio.wait([*self.tasks[:-2], register_task], timeout=70)
+        ping_task.cancel()
         registered = [user for user in self.newly_registered_users if user.has_binding]
-        line = await SharedPhoneSocket.open(self.server, self.host)
-        reached = await asyncio.gather(*(self.is_reachable(line, user.user) for user in registered))
+        phone_socket = await SharedPhoneSocket.open(self.server, self.host)
+        reached = await asyncio.gather(
+            *(self.is_reachable(phone_socket, user.user) for user in registered)
+        )
         return {
             "silence_s": round(outage_s, 2),
             "calls": self.call_count,
@@ -190,14 +194,14 @@ class PhoneGroup:
     async def is_reachable(self, phone_socket: SharedPhoneSocket, user: str) -> bool:
         """Return True if a MESSAGE reaches a registered user, retrying after 503."""
         uri, from_header = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
-        for node_number in range(MAX_REGISTER_RETRIES):
+        for attempt in range(MAX_REGISTER_RETRIES):
             text = build_request(
-                phone_socket, "MESSAGE", uri, f"m{node_number}-{user}", 1, from_header, f"<{uri}>"
+                phone_socket, "MESSAGE", uri, f"m{attempt}-{user}", 1, from_header, f"<{uri}>"
             )
-            answer = await UacTransaction(phone_socket, text).send_and_await_final(8.0)
-            if answer is None or answer.status != 503:
-                return answer is not None and answer.status == 200
-            await asyncio.sleep(float(answer.get("retry-after") or 1))
+            response = await UacTransaction(phone_socket, text).send_and_await_final(8.0)
+            if response is None or response.status != 503:
+                return response is not None and response.status == 200
+            await asyncio.sleep(float(response.get("retry-after") or 1))
         return False
 
 
@@ -315,27 +319,27 @@ class HighAvailabilityPair:
             node_number: SimulatedHost(network, node_number, directory, services)
             for node_number in network.nodes
         }
-        for node_number, machine in self.hosts.items():
-            other = 3 - node_number
+        for node_number, host in self.hosts.items():
+            peer_id = 3 - node_number
             text = (
                 SETTINGS
                 + (SHARED_DATABASE_SETTINGS if database else "")
                 + ("" if self.pacemaker_moves_sipherd else CLUSTER_SETTINGS)
             )
-            known = {
+            substitutions = {
                 "number": node_number,
-                "other_number": other,
+                "other_number": peer_id,
                 "own": node_static_address(node_number),
-                "other": node_static_address(other),
+                "other": node_static_address(peer_id),
                 "virtual": VIRTUAL_IP,
                 "domain": DOMAIN,
                 "database": database,
             }
-            (machine.disk_dir / "sipherd.toml").write_text(text.format(**known))
-            (machine.disk_dir / "keepalived.conf").write_text(keepalived.build_keepalived_config())
-            corosync = machine.disk_dir / "etc" / "corosync"
-            corosync.mkdir(parents=True)
-            (corosync / "corosync.conf").write_text(
+            (host.disk_dir / "sipherd.toml").write_text(text.format(**substitutions))
+            (host.disk_dir / "keepalived.conf").write_text(keepalived.build_keepalived_config())
+            corosync_dir = host.disk_dir / "etc" / "corosync"
+            corosync_dir.mkdir(parents=True)
+            (corosync_dir / "corosync.conf").write_text(
                 COROSYNC_CONFIG.format(
                     token=args.token,
                     consensus=max(150, args.token // 4),
@@ -346,8 +350,8 @@ class HighAvailabilityPair:
 
     def start(self) -> None:
         """Boot both hosts and wait until the service is up."""
-        for machine in self.hosts.values():
-            machine.start()
+        for host in self.hosts.values():
+            host.start()
         if self.uses_keepalived:
             self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
             return
@@ -356,9 +360,9 @@ class HighAvailabilityPair:
         )
         first = self.hosts[1]
         # Mount each node's own directory at the same path.
-        for machine in self.hosts.values():
-            machine.run("mkdir", "-p", "/run/sipherd", check=True)
-            machine.run("mount", "--bind", str(machine.disk_dir), "/run/sipherd", check=True)
+        for host in self.hosts.values():
+            host.run("mkdir", "-p", "/run/sipherd", check=True)
+            host.run("mount", "--bind", str(host.disk_dir), "/run/sipherd", check=True)
         if self.has_database:
             file = "/run/sipherd/sipherd.toml"
             first.run(str(sipherd_binary_path()), "db", "create", "-c", file, check=True)
@@ -374,9 +378,9 @@ class HighAvailabilityPair:
     def wait_for_condition(
         self, seconds: float, condition: Callable[[], bool], description: str
     ) -> None:
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         while not condition():
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise ServerFailed(f"after {seconds:.0f} s not yet: {description}\n{self.status()}")
             time.sleep(0.3)
 
@@ -384,22 +388,22 @@ class HighAvailabilityPair:
         """Return the nodes that hold the virtual IP."""
         return [
             node_number
-            for node_number, machine in self.hosts.items()
-            if machine.process is not None
-            and machine.process.poll() is None
-            and f" {VIRTUAL_IP}/" in machine.run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
+            for node_number, host in self.hosts.items()
+            if host.process is not None
+            and host.process.poll() is None
+            and f" {VIRTUAL_IP}/" in host.run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
         ]
 
     def health(self, node_number: int) -> str:
         """Return the output of `sipherd health` on a node."""
-        words = [str(sipherd_binary_path()), "health", "-c", "/run/sipherd/sipherd.toml"]
-        return self.hosts[node_number].run(*words).strip()
+        command = [str(sipherd_binary_path()), "health", "-c", "/run/sipherd/sipherd.toml"]
+        return self.hosts[node_number].run(*command).strip()
 
     def is_serving(self) -> bool:
         holders = self.virtual_ip_holders()
-        where = holders if self.pacemaker_moves_sipherd else self.hosts
+        serving_nodes = holders if self.pacemaker_moves_sipherd else self.hosts
         return len(holders) == 1 and all(
-            self.health(node_number) == "serving" for node_number in where
+            self.health(node_number) == "serving" for node_number in serving_nodes
         )
 
     def signal(self, node_number: int, name: str) -> None:
@@ -407,8 +411,8 @@ class HighAvailabilityPair:
         self.hosts[node_number].run("pkill", f"-{name}", "-f", "^sipherd: ")
 
     def stop(self) -> None:
-        for machine in self.hosts.values():
-            machine.cut_power()
+        for host in self.hosts.values():
+            host.cut_power()
 
 
 def build_pacemaker_resources(moves_sipherd: bool) -> str:
@@ -440,8 +444,8 @@ def move_virtual_ip(pair: HighAvailabilityPair, active_node: int) -> None:
     if pair.uses_keepalived:
         pair.hosts[active_node].run("pkill", "-TERM", "-x", "keepalived", check=True)
         return
-    words = ["--resource", "vip", "--node", f"node{3 - active_node}"]
-    pair.hosts[active_node].run("crm_resource", "--move", *words, check=True)
+    arguments = ["--resource", "vip", "--node", f"node{3 - active_node}"]
+    pair.hosts[active_node].run("crm_resource", "--move", *arguments, check=True)
 
 
 def put_node_on_standby(pair: HighAvailabilityPair, active_node: int) -> None:
@@ -472,13 +476,13 @@ def cut_power(pair: HighAvailabilityPair, active_node: int) -> None:
 
 
 def partition_nodes(pair: HighAvailabilityPair, active_node: int) -> None:
-    for machine in pair.hosts.values():
-        machine.set_isolated_from_peers(True)
+    for host in pair.hosts.values():
+        host.set_isolated_from_peers(True)
 
 
 def restore_link(pair: HighAvailabilityPair, active_node: int) -> None:
-    for machine in pair.hosts.values():
-        machine.set_isolated_from_peers(False)
+    for host in pair.hosts.values():
+        host.set_isolated_from_peers(False)
 
 
 FAILOVER_EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
@@ -502,30 +506,37 @@ async def run_event_and_observe_phones(
     """Trigger one failover event, such as a crash or power loss, during calls and registrations,
     and return the effects on the phones.
     """
-    crowd = PhoneGroup((VIRTUAL_IP, 5060), BEHIND_NAT_PHONE_IP, call_count)
-    await crowd.start_traffic()
+    phones = PhoneGroup((VIRTUAL_IP, 5060), BEHIND_NAT_PHONE_IP, call_count)
+    await phones.start_traffic()
     (active_node,) = await asyncio.to_thread(pair.virtual_ip_holders)
     if event == "link back":
         await asyncio.to_thread(partition_nodes, pair, active_node)
         await asyncio.sleep(SPLIT_BRAIN_DURATION_S)
-        crowd.reset_measurements()
-    said = {
+        phones.reset_measurements()
+    health = {
         f"health_{node_number}": await asyncio.to_thread(pair.health, node_number)
         for node_number in pair.hosts
         if event == "link back"
     }
     await asyncio.to_thread(FAILOVER_EVENTS[event], pair, active_node)
     await asyncio.sleep(2.0)
-    seen = await crowd.finish_and_report()
-    after = await asyncio.to_thread(pair.virtual_ip_holders)
-    return {"layout": pair.layout, "event": event, **seen, "from": active_node, "to": after, **said}
+    report = await phones.finish_and_report()
+    holders_after = await asyncio.to_thread(pair.virtual_ip_holders)
+    return {
+        "layout": pair.layout,
+        "event": event,
+        **report,
+        "from": active_node,
+        "to": holders_after,
+        **health,
+    }
 
 
 @contextmanager
 def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
     """Create a home network namespace behind a NAT router in the phones' namespace."""
-    home = network.namespace_name(BEHIND_NAT_NAMESPACE)
-    run_ip_command("netns", "add", home)
+    home_namespace = network.namespace_name(BEHIND_NAT_NAMESPACE)
+    run_ip_command("netns", "add", home_namespace)
     try:
         network.run_ip_command(
             PHONES_NAMESPACE,
@@ -538,19 +549,19 @@ def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
             "name",
             "eth0",
             "netns",
-            home,
+            home_namespace,
         )
         network.run_ip_command(
             PHONES_NAMESPACE, "addr", "add", f"{NAT_ROUTER_IP}/24", "dev", "home"
         )
         network.run_ip_command(PHONES_NAMESPACE, "link", "set", "home", "up")
-        for words in (
+        for arguments in (
             ("link", "set", "lo", "up"),
             ("addr", "add", f"{BEHIND_NAT_PHONE_IP}/24", "dev", "eth0"),
             ("link", "set", "eth0", "up"),
             ("route", "add", "default", "via", NAT_ROUTER_IP),
         ):
-            network.run_ip_command(BEHIND_NAT_NAMESPACE, *words)
+            network.run_ip_command(BEHIND_NAT_NAMESPACE, *arguments)
         rules = (
             "table ip nat { chain out { type nat hook postrouting priority srcnat; "
             f"ip saddr {BEHIND_NAT_PHONE_IP} masquerade; }}; }}"
@@ -559,12 +570,12 @@ def create_nat_network(network: NamespaceNetwork) -> Iterator[None]:
         run_in_namespace(network, PHONES_NAMESPACE, "nft", rules)
         yield
     finally:
-        run_ip_command("netns", "del", home)
+        run_ip_command("netns", "del", home_namespace)
 
 
-def run_in_namespace(network: NamespaceNetwork, namespace: str, *words: str) -> None:
+def run_in_namespace(network: NamespaceNetwork, namespace: str, *argv: str) -> None:
     """Run a command in a network namespace."""
-    subprocess.run(network.command_in_namespace(namespace, words), check=True)
+    subprocess.run(network.command_in_namespace(namespace, argv), check=True)
 
 
 @contextmanager
@@ -620,7 +631,7 @@ def main() -> int:
     args = parser.parse_args()
     for package in ("proxy", "workers"):  # as pip does; otherwise each start would compile them
         compileall.compile_dir(PROJECT_ROOT / package, quiet=1)
-    lost = 0
+    failed_count = 0
     for layout in args.layouts or HA_LAYOUTS:
         for event in FAILOVER_EVENTS:
             if args.only not in event or (
@@ -628,13 +639,13 @@ def main() -> int:
             ):
                 continue
             try:
-                seen = run_failover_event(layout, event, args)
+                report = run_failover_event(layout, event, args)
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
                 return EXIT_NOT_PERMITTED
-            print(json.dumps(seen), flush=True)
-            lost += seen["calls_lost"] + seen["registrations_lost"]
-    return 1 if lost else 0
+            print(json.dumps(report), flush=True)
+            failed_count += report["calls_lost"] + report["registrations_lost"]
+    return 1 if failed_count else 0
 
 
 if __name__ == "__main__":

@@ -107,12 +107,12 @@ class TransferTestRun:
     def __init__(self, args: argparse.Namespace, server: Sipherd, carrier: int) -> None:
         self.args, self.server = args, server
         self.rng = random.Random(args.seed)
-        at = (server.host, server.port)
+        server_address = (server.host, server.port)
         self.transports = {
-            name: SharedUdpTransport(at) for name in ("outside", "office", "colleagues")
+            name: SharedUdpTransport(server_address) for name in ("outside", "office", "colleagues")
         }
-        self.transports["carrier"] = SharedUdpTransport(at, CARRIER_IP, carrier)
-        self.transports["media"] = SharedUdpTransport(at, MEDIA_SERVER_IP, carrier)
+        self.transports["carrier"] = SharedUdpTransport(server_address, CARRIER_IP, carrier)
+        self.transports["media"] = SharedUdpTransport(server_address, MEDIA_SERVER_IP, carrier)
         self.completed_scenarios: dict[int, str] = {}  # completed scenarios, by number
         self.failures: list[str] = []
 
@@ -138,9 +138,9 @@ class TransferTestRun:
             self.create_party("office", f"bob{scenario_number}"),
         )
         bob.register()
-        ours, dialog = caller.establish_call_with_party(bob)
+        caller_dialog, dialog = caller.establish_call_with_party(bob)
         self.pause()
-        return (caller, ours), (bob, dialog)
+        return (caller, caller_dialog), (bob, dialog)
 
     def run_blind_transfer(self, scenario_number: int) -> None:
         """Run a blind transfer of the caller to a carrier number."""
@@ -171,14 +171,14 @@ class TransferTestRun:
 
     def run_park_and_retrieve(self, scenario_number: int) -> None:
         """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
-        (caller, ours), (bob, call) = self.establish_initial_call(scenario_number)
+        (caller, caller_dialog), (bob, call) = self.establish_initial_call(scenario_number)
         bob.refer(call, f"park{scenario_number}@{DOMAIN}")
         self.expect_transfer_done(bob, call)
         self.pause()
         carol = self.create_party("colleagues", f"carol{scenario_number}")
         dialog = carol.call(f"sip:park{scenario_number}@{DOMAIN}")
-        caller.wait_until_bridged(ours, carol)
-        self.check_connection_and_hang_up((caller, ours), (carol, dialog))
+        caller.wait_until_bridged(caller_dialog, carol)
+        self.check_connection_and_hang_up((caller, caller_dialog), (carol, dialog))
 
     def expect_transfer_done(self, party: Party, call: Dialog) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
@@ -187,10 +187,10 @@ class TransferTestRun:
 
     def check_connection_and_hang_up(self, *parties: PartyAndDialog) -> None:
         """Check that INFO passes in both directions, then hang up from a random side."""
-        for (speaker, call), (listener, _) in (parties, parties[::-1]):
-            info_count = len(listener.received_requests("INFO"))
-            speaker.send_in_dialog(call)
-            listener.expect("INFO", after=info_count)
+        for (sender, call), (receiver, _) in (parties, parties[::-1]):
+            info_count = len(receiver.received_requests("INFO"))
+            sender.send_in_dialog(call)
+            receiver.expect("INFO", after=info_count)
         self.pause()
         (first, call), (second, _) = self.rng.sample(parties, 2)
         first.hang_up(call, second)
@@ -212,27 +212,29 @@ class TransferTestRun:
     async def run_scenarios(self) -> int:
         """Run all scenarios while killing workers, and return the number of kills."""
         killer = ProcessKiller(self.server, self.rng, self.args.calls / self.args.rate / 50)
-        killing = asyncio.ensure_future(killer.kill([WORKER_ROLE], self.args.kills, lambda _: None))
+        kill_task = asyncio.ensure_future(
+            killer.kill([WORKER_ROLE], self.args.kills, lambda _: None)
+        )
         kinds = itertools.cycle(self.args.stories.split(","))
-        with ThreadPoolExecutor(self.args.calls) as people:
+        with ThreadPoolExecutor(self.args.calls) as executor:
             tasks = []
             for scenario_number, kind in zip(range(self.args.calls), kinds, strict=False):
                 future = asyncio.get_running_loop().run_in_executor(
-                    people, self.run_scenario, kind, scenario_number
+                    executor, self.run_scenario, kind, scenario_number
                 )
                 tasks.append(future)
                 await asyncio.sleep(1 / self.args.rate)
             await asyncio.gather(*tasks)
-        killing.cancel()
-        for switch in self.transports.values():
-            switch.close()
+        kill_task.cancel()
+        for transport in self.transports.values():
+            transport.close()
         return killer.kill_count
 
 
 def read_cdrs_except_moh(server: Sipherd) -> list[dict[str, Any]]:
     """Return the CDRs, excluding music on hold calls, which not every caller reaches."""
-    lines = read_cdrs(server.directory)
-    return [line for line in lines if not line["callee"].startswith("sip:music")]
+    cdrs = read_cdrs(server.directory)
+    return [cdr for cdr in cdrs if not cdr["callee"].startswith("sip:music")]
 
 
 def audit_final_counts(
@@ -244,29 +246,29 @@ def audit_final_counts(
     expected = sum(CDR_COUNT_BY_SCENARIO[kind] for kind in completed_scenarios.values())
     wait_until(lambda: len(read_cdrs_except_moh(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_TIMEOUT_S, 0.5)
-    lines = read_cdrs_except_moh(server)
-    calls = Counter(int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) for line in lines)
+    cdrs = read_cdrs_except_moh(server)
+    calls = Counter(int(SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) for cdr in cdrs)
     (carrier,) = server.ctl("gateway_list")["Gateways"]
-    found = {
+    actual = {
         "left": server.ctl("dlg_list")["count"],
         "channels": carrier["calls"],
         "profile": server.ctl("profile_get_size", profile="all")["Profile"]["count"],
         "parked": len(server.ctl("parked_list")),
-        "records": len(lines),
-        "dids": len({line["did"] for line in lines}),
+        "records": len(cdrs),
+        "dids": len({cdr["did"] for cdr in cdrs}),
         "odd": [
             [
-                (line["callee"], line["reason"], line["code"], line["joined"])
-                for line in lines
-                if int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) == scenario_number
+                (cdr["callee"], cdr["reason"], cdr["code"], cdr["joined"])
+                for cdr in cdrs
+                if int(SCENARIO_NUMBER_PATTERN.findall(cdr["call_id"])[0]) == scenario_number
             ]
             for scenario_number, kind in completed_scenarios.items()
             if calls[scenario_number] != CDR_COUNT_BY_SCENARIO[kind]
         ],
-        "ended_by_time": sum("Timeout" in line["reason"] for line in lines),
+        "ended_by_time": sum("Timeout" in cdr["reason"] for cdr in cdrs),
         "table_faults": server.run_table_check().returncode,
     }
-    return found, dict.fromkeys(found, 0) | {"records": expected, "dids": expected, "odd": []}
+    return actual, dict.fromkeys(actual, 0) | {"records": expected, "dids": expected, "odd": []}
 
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
@@ -276,27 +278,27 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
     media = f"{MEDIA_SERVER_IP}:{carrier}" if args.music else ""
     (directory / "policy.py").write_text(policy.replace("MEDIA", media))
     settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier}")
-    began = time.monotonic()
+    started_at = time.monotonic()
     with Sipherd(directory, settings=settings) as server:
         test_run = TransferTestRun(args, server, carrier)
-        kills = asyncio.run(test_run.run_scenarios())
-        found, right = audit_final_counts(server, test_run.completed_scenarios)
+        kill_count = asyncio.run(test_run.run_scenarios())
+        actual, expected = audit_final_counts(server, test_run.completed_scenarios)
         tracebacks = server.count_tracebacks()
     report = {
         "seed": args.seed,
         "calls": args.calls,
-        "kills": kills,
-        "seconds": round(time.monotonic() - began, 1),
+        "kills": kill_count,
+        "seconds": round(time.monotonic() - started_at, 1),
         "told": Counter(test_run.completed_scenarios.values()),
-        **found,
+        **actual,
         "tracebacks": tracebacks,
         "failures": test_run.failures[:20],
         "failure_count": len(test_run.failures),
     }
-    return report, found == right and not test_run.failures and not tracebacks
+    return report, actual == expected and not test_run.failures and not tracebacks
 
 
-def parse_arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*argv: str) -> argparse.Namespace:
     """Parse the command line."""
     parser = build_option_parser(
         __doc__,
@@ -311,7 +313,7 @@ def parse_arguments(*words: str) -> argparse.Namespace:
         "--way", choices=POLICY_LINE_BY_CALL_MODE, default="plain", help="what the sides see"
     )
     parser.add_argument("--music", action="store_true", help="a media server plays to who waits")
-    return parser.parse_args(words)
+    return parser.parse_args(argv)
 
 
 if __name__ == "__main__":

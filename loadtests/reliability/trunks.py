@@ -100,7 +100,7 @@ class CallBurst:
 
     def __init__(
         self,
-        lines: list[SharedPhoneSocket],
+        sockets: list[SharedPhoneSocket],
         attempts: int,
         counters: TrafficCounters,
         rng: random.Random,
@@ -108,7 +108,7 @@ class CallBurst:
         self.pending_attempts = attempts
         self.all_responded_event = asyncio.Event()
         self.attempts = [
-            BurstAttempt(self, lines[number % len(lines)], counters, rng)
+            BurstAttempt(self, sockets[number % len(sockets)], counters, rng)
             for number in range(attempts)
         ]
 
@@ -129,13 +129,13 @@ class BurstAttempt(CallAttempt):
 
     def __init__(
         self,
-        rush: CallBurst,
+        burst: CallBurst,
         phone_socket: SharedPhoneSocket,
         counters: TrafficCounters,
         rng: random.Random,
     ) -> None:
         super().__init__(phone_socket, counters, rng)
-        self.burst = rush
+        self.burst = burst
 
     async def wait_call_duration(self) -> None:
         self.burst.count_final_response()
@@ -156,13 +156,13 @@ async def keep_dialling(
     """Call repeatedly from one phone until the deadline, and return the number of rejected
     calls.
     """
-    refused = 0
+    rejected = 0
     while time.monotonic() < deadline:
         attempt = CallAttempt(phone_socket, counters, rng)
         await attempt.run()
-        refused += attempt.is_rejected
+        rejected += attempt.is_rejected
         await asyncio.sleep(rng.uniform(0.0, 0.1))
-    return refused
+    return rejected
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -209,9 +209,9 @@ class TrunkLimitRun:
         self.rejections_with_idle_carrier = 0  # rejections while the carrier had no call
 
     async def run_test(self) -> None:
-        line = await CarrierSocket.open(("", 0))
-        self.carrier = Carrier(line, TrafficCounters(), self.rng, self.args.limit)
-        settings = SETTINGS.format(address=line.address, limit=self.args.limit)
+        carrier_socket = await CarrierSocket.open(("", 0))
+        self.carrier = Carrier(carrier_socket, TrafficCounters(), self.rng, self.args.limit)
+        settings = SETTINGS.format(address=carrier_socket.address, limit=self.args.limit)
         self.nodes = make_cluster_pair(
             self.directory, 10_000, (settings, settings), REPLICATED_DATA_KINDS
         )
@@ -223,7 +223,7 @@ class TrunkLimitRun:
         finally:
             for node in self.nodes:
                 await asyncio.to_thread(node.kill_all_processes)
-            line.close()
+            carrier_socket.close()
 
     def start(self) -> None:
         for node in self.nodes:
@@ -257,17 +257,17 @@ class TrunkLimitRun:
                 LEFTOVER_CALL_COUNT_ERROR,
                 lambda: not self.total_call_count(self.nodes),
             )
-            line = await SharedPhoneSocket.open((node.host, node.port))
+            phone_socket = await SharedPhoneSocket.open((node.host, node.port))
             deadline = time.monotonic() + WAIT_TIMEOUT_S
             while time.monotonic() < deadline:
-                attempt = CallAttempt(line, self.counters, self.rng)
+                attempt = CallAttempt(phone_socket, self.counters, self.rng)
                 await attempt.run()
                 if not attempt.is_rejected:
                     break
                 self.rejections_with_idle_carrier += 1
             else:
                 self.counters.failures.append(f"node {node.node_number} gets no place")
-            line.close()
+            phone_socket.close()
 
     async def kill_worker(self) -> None:
         os.kill(self.nodes[0].worker_pids()[0], signal.SIGKILL)
@@ -291,35 +291,35 @@ class TrunkLimitRun:
         and then keeps dialling, while `concurrent_action` runs if given. It ends when all call
         counts are back to zero.
         """
-        counted = time.monotonic()
+        wait_started_at = time.monotonic()
         await asyncio.to_thread(
             self.wait_for_condition,
             "places are missing",
             lambda: sum(map(gateway_quota, nodes)) == self.args.limit,
         )
-        seconds_to_divide = time.monotonic() - counted
+        quota_wait_s = time.monotonic() - wait_started_at
         self.carrier.peak_calls = self.carrier.total_calls = 0
-        lines = [
+        sockets = [
             await SharedPhoneSocket.open((node.host, node.port))
             for node in nodes
             for _ in range(SOCKETS_PER_NODE)
         ]
-        began = time.monotonic()
-        refused = await CallBurst(lines, self.args.attempts, self.counters, self.rng).run()
-        until = time.monotonic() + self.args.seconds
+        started_at = time.monotonic()
+        rejected = await CallBurst(sockets, self.args.attempts, self.counters, self.rng).run()
+        deadline = time.monotonic() + self.args.seconds
         phones = [
-            asyncio.ensure_future(keep_dialling(line, self.counters, self.rng, until))
-            for line in lines
-            for _ in range(PHONE_COUNT // len(lines))
+            asyncio.ensure_future(keep_dialling(phone_socket, self.counters, self.rng, deadline))
+            for phone_socket in sockets
+            for _ in range(PHONE_COUNT // len(sockets))
         ]
         if concurrent_action is not None:
             await asyncio.sleep(0.2)
             await concurrent_action()
-        refused += sum(await asyncio.gather(*phones))
-        seconds = time.monotonic() - began
-        for line in lines:
-            line.close()
-        counted = time.monotonic()
+        rejected += sum(await asyncio.gather(*phones))
+        seconds = time.monotonic() - started_at
+        for phone_socket in sockets:
+            phone_socket.close()
+        wait_started_at = time.monotonic()
         await asyncio.to_thread(
             self.wait_for_condition,
             LEFTOVER_CALL_COUNT_ERROR,
@@ -328,10 +328,10 @@ class TrunkLimitRun:
         self.report_by_round[name] = {
             "most": self.carrier.peak_calls,
             "taken": self.carrier.total_calls,
-            "refused": refused,
-            "seconds_to_divide": round(seconds_to_divide, 1),
+            "refused": rejected,
+            "seconds_to_divide": round(quota_wait_s, 1),
             "seconds": round(seconds, 1),
-            "seconds_to_0": round(time.monotonic() - counted, 1),
+            "seconds_to_0": round(time.monotonic() - wait_started_at, 1),
         }
 
     def total_call_count(self, nodes: tuple[ClusterNode, ...]) -> int:
@@ -367,13 +367,13 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[RoundRepor
         "left_at_carrier": len(run.carrier.active_calls),
         "failures": run.counters.failures[:20],
     }
-    full = all(item["most"] == args.limit for item in run.report_by_round.values())
-    return report, full and not (
+    reached_limit = all(item["most"] == args.limit for item in run.report_by_round.values())
+    return report, reached_limit and not (
         run.carrier.call_ids_over_limit or run.counters.failures or run.carrier.active_calls
     )
 
 
-def parse_arguments(*words: str) -> argparse.Namespace:
+def parse_arguments(*argv: str) -> argparse.Namespace:
     """Parse the command line."""
     parser = build_option_parser(
         __doc__,
@@ -383,7 +383,7 @@ def parse_arguments(*words: str) -> argparse.Namespace:
         seed=int(time.time()),
     )
     parser.add_argument("--brief", action="store_true", help="the first two rounds only")
-    return parser.parse_args(words)
+    return parser.parse_args(argv)
 
 
 if __name__ == "__main__":

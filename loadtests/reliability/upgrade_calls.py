@@ -133,13 +133,13 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
         server.installed_versions.install_from("1", args.first)
     else:
         server.installed_versions.install("1")
-    lost = {}
+    lost_calls = {}
     with server, ExitStack() as sockets:
 
         def register_party(prefix: str, role: str) -> Party:
-            switch = SharedUdpTransport((server.host, server.port))
-            sockets.callback(switch.close)
-            party = Party(f"{prefix}-{role}", switch)
+            transport = SharedUdpTransport((server.host, server.port))
+            sockets.callback(transport.close)
+            party = Party(f"{prefix}-{role}", transport)
             party.register()
             return party
 
@@ -153,18 +153,18 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
             try:
                 finish()
             except AssertionError as error:
-                lost[name] = str(error)[:200]
-        active = "dialog:active_dialogs"
-        is_idle = wait_until(lambda: not server.statistics(active)[active], 20.0, 0.1)
+                lost_calls[name] = str(error)[:200]
+        statistic = "dialog:active_dialogs"
+        is_idle = wait_until(lambda: not server.statistics(statistic)[statistic], 20.0, 0.1)
         tracebacks = server.count_tracebacks()
     report = {
         "calls": len(calls),
         "upgraded": is_upgraded,
-        "lost": lost,
+        "lost": lost_calls,
         "all_dialogs_ended": is_idle,
         "tracebacks": tracebacks,
     }
-    return report, is_upgraded and is_idle and not lost and not tracebacks
+    return report, is_upgraded and is_idle and not lost_calls and not tracebacks
 
 
 if __name__ == "__main__":

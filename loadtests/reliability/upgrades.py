@@ -105,35 +105,36 @@ class OptionsPinger:
     async def run(self, address: tuple[str, int]) -> None:
         """Send pings until `is_stopped` is set."""
         self.sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
-        upgrade_number = 0
+        number = 0
         while not self.is_stopped:
-            self.send_ping(
-                self.sockets[upgrade_number % len(self.sockets)], f"gap-{upgrade_number}"
-            )
-            upgrade_number += 1
+            self.send_ping(self.sockets[number % len(self.sockets)], f"gap-{number}")
+            number += 1
             await asyncio.sleep(OPTIONS_PING_INTERVAL_S)
         await asyncio.sleep(PING_TIMEOUT_S)
-        for line in self.sockets:
-            line.close()
+        for phone_socket in self.sockets:
+            phone_socket.close()
 
     def send_ping(self, phone_socket: SharedPhoneSocket, call_id: str) -> None:
         """Send one ping and record its response time when the response arrives."""
         self.sent_at_by_call_id[call_id] = time.monotonic()
 
-        def answered(_: Packet) -> None:
+        def on_response(_: Packet) -> None:
             phone_socket.handlers_by_call_id.pop(call_id, None)
-            began = self.sent_at_by_call_id.pop(call_id)
-            self.response_times.append((began, time.monotonic() - began))
+            sent_at = self.sent_at_by_call_id.pop(call_id)
+            self.response_times.append((sent_at, time.monotonic() - sent_at))
 
-        phone_socket.handlers_by_call_id[call_id] = answered
+        phone_socket.handlers_by_call_id[call_id] = on_response
         phone_socket.send_options_ping(call_id)
 
     def longest_response_time(self, since: float) -> float:
         """Return the longest response time of pings sent since `since`, including pending ones."""
         now = time.monotonic()
-        waits = [wait for began, wait in self.response_times if began >= since]
+        response_times = [
+            response_time for sent_at, response_time in self.response_times if sent_at >= since
+        ]
         return max(
-            [*waits, *(now - began for began in self.sent_at_by_call_id.values())], default=0.0
+            [*response_times, *(now - sent_at for sent_at in self.sent_at_by_call_id.values())],
+            default=0.0,
         )
 
 
@@ -143,8 +144,8 @@ class UpgradeTestRun:
     def __init__(self, server: UpgradableServer, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
         slice_s = 4.0 if args.times > 5 else 1.5
-        load = TrafficProfile(args.phones, args.calls_per_second, args.rate, 2_000, slice_s)
-        self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
+        profile = TrafficProfile(args.phones, args.calls_per_second, args.rate, 2_000, slice_s)
+        self.traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
         self.pinger = OptionsPinger()
         self.problems: list[str] = []
         self.expected_restarts = 0  # of the process that each failing version breaks on purpose
@@ -157,26 +158,28 @@ class UpgradeTestRun:
         `outcome` appears in the server's log.
         """
         await asyncio.to_thread(self.server.installed_versions.install, version, edits)
-        before = self.server.log.count(outcome)
-        began = time.monotonic()
+        count_before = self.server.log.count(outcome)
+        started_at = time.monotonic()
         os.kill(self.server.pid, signal.SIGUSR2)
-        while self.server.log.count(outcome) == before:
-            if time.monotonic() > began + WAIT_TIMEOUT_S:
+        while self.server.log.count(outcome) == count_before:
+            if time.monotonic() > started_at + WAIT_TIMEOUT_S:
                 self.problems.append(f"upgrade to {version}: {self.server.log[-600:]}")
                 break
             await asyncio.sleep(POLL_INTERVAL_S)
-        return time.monotonic() - began
+        return time.monotonic() - started_at
 
     async def run_failing_upgrade(self, upgrade_number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
-        before = set(self.server.versions_by_pid().values())
+        old_versions = set(self.server.versions_by_pid().values())
         restarts_before = self.count_restarts()
         await self.install_and_upgrade(
             f"{upgrade_number + 2}-failing", BROKEN_VERSION_SOURCE_EDITS, "upgrade failed"
         )
-        until = time.monotonic() + WAIT_TIMEOUT_S
-        while not (found := set(self.server.versions_by_pid().values())) or found - before:
-            if time.monotonic() > until:
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
+        while (
+            not (versions := set(self.server.versions_by_pid().values())) or versions - old_versions
+        ):
+            if time.monotonic() > deadline:
                 self.problems.append(f"not undone: {self.server.versions_by_pid()}")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -188,17 +191,17 @@ class UpgradeTestRun:
 
     async def upgrade(self, upgrade_number: int) -> None:
         """Upgrade once and check that all serving processes run the new version."""
-        version, began = str(upgrade_number + 2), time.monotonic()
+        version, started_at = str(upgrade_number + 2), time.monotonic()
         if self.args.failing:
             await self.run_failing_upgrade(upgrade_number)
         self.upgrade_durations_s.append(
             await self.install_and_upgrade(version, {}, f" upgraded version={version} ")
         )
-        found = list(self.server.versions_by_pid().values())
-        if found[0] != version or found.count(version) < 3 + self.server.workers:
-            self.problems.append(f"upgrade to {version}: {found}")
+        versions = list(self.server.versions_by_pid().values())
+        if versions[0] != version or versions.count(version) < 3 + self.server.workers:
+            self.problems.append(f"upgrade to {version}: {versions}")
         await asyncio.sleep(0.5)
-        self.longest_response_times_s.append(self.pinger.longest_response_time(began))
+        self.longest_response_times_s.append(self.pinger.longest_response_time(started_at))
 
     async def keep_reloading(self) -> None:
         """Send SIGHUP periodically, regardless of upgrades in progress."""
@@ -210,8 +213,8 @@ class UpgradeTestRun:
         """Run all upgrades under load and let the traffic finish."""
         await self.traffic.prepare()
         self.traffic.start()
-        reloading = asyncio.ensure_future(self.keep_reloading()) if self.args.reloads else None
-        prober = asyncio.ensure_future(self.pinger.run((self.server.host, self.server.port)))
+        reload_task = asyncio.ensure_future(self.keep_reloading()) if self.args.reloads else None
+        ping_task = asyncio.ensure_future(self.pinger.run((self.server.host, self.server.port)))
         await asyncio.sleep(1.0)
         for upgrade_number in range(self.args.times):
             await self.upgrade(upgrade_number)
@@ -220,10 +223,10 @@ class UpgradeTestRun:
                 f"{upgrade_number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr
             )
             await asyncio.sleep(self.args.pause)
-        if reloading is not None:
-            reloading.cancel()
+        if reload_task is not None:
+            reload_task.cancel()
         self.pinger.is_stopped = True
-        await prober
+        await ping_task
         await self.traffic.finish()
 
 
@@ -234,26 +237,31 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         server.installed_versions.install_from("1", args.first)
     else:
         server.installed_versions.install("1")
-    began = time.monotonic()
+    started_at = time.monotonic()
     with server:
         upgrades = UpgradeTestRun(server, args)
         asyncio.run(upgrades.run())
         bindings = compare_bindings(upgrades.traffic, read_contacts_by_user(server))
-        counted = ("upgrades", "reloads", "restarts", "receive_drops")
-        statistics = read_statistics(server, *(f"sipherd:{name}" for name in counted))
-        alive = processes.is_process_alive(server.pid)
+        counter_names = ("upgrades", "reloads", "restarts", "receive_drops")
+        statistics = read_statistics(server, *(f"sipherd:{name}" for name in counter_names))
+        is_alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    grew = second_half_growth_by_key(upgrades.resource_samples, lambda item: item.memory_by_process)
+    growth = second_half_growth_by_key(
+        upgrades.resource_samples, lambda item: item.memory_by_process
+    )
     files = second_half_growth_by_key(
         upgrades.resource_samples, lambda item: item.open_fds_by_process
     )
-    gaps, taken = sorted(upgrades.longest_response_times_s), sorted(upgrades.upgrade_durations_s)
+    gaps, durations = (
+        sorted(upgrades.longest_response_times_s),
+        sorted(upgrades.upgrade_durations_s),
+    )
     report = {
         "times": args.times,
-        "seconds": round(time.monotonic() - began, 1),
+        "seconds": round(time.monotonic() - started_at, 1),
         "wrong": upgrades.problems[:20],
-        "upgrade_p50_s": round(taken[len(taken) // 2], 2) if taken else None,
-        "upgrade_max_s": round(taken[-1], 2) if taken else None,
+        "upgrade_p50_s": round(durations[len(durations) // 2], 2) if durations else None,
+        "upgrade_max_s": round(durations[-1], 2) if durations else None,
         "gap_p50_ms": round(1e3 * gaps[len(gaps) // 2], 1) if gaps else None,
         "gap_max_ms": round(1e3 * gaps[-1], 1) if gaps else None,
         "probes": len(upgrades.pinger.response_times),
@@ -261,16 +269,16 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         "bindings": bindings,
         **traffic_report(upgrades.traffic),
         **statistics,
-        "memory_growth_bytes": grew,
+        "memory_growth_bytes": growth,
         "descriptor_growth": files,
         "tracebacks": tracebacks,
-        "alive": alive,
+        "alive": is_alive,
     }
     if args.picture:
         draw_samples(upgrades.resource_samples, args.picture, f"{args.times} upgrades")
     supervisor = "sipherd: supervisor"
-    good = (
-        alive
+    passed = (
+        is_alive
         and not upgrades.problems
         and not upgrades.pinger.sent_at_by_call_id
         and not upgrades.traffic.counters.failures
@@ -279,10 +287,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and statistics["sipherd:restarts"] == upgrades.expected_restarts
         and not statistics["sipherd:receive_drops"]
         and gaps[-1] < args.gap
-        and grew.get(supervisor, 0) < MAX_MEMORY_GROWTH_BYTES
+        and growth.get(supervisor, 0) < MAX_MEMORY_GROWTH_BYTES
         and files.get(supervisor, 0) < max(args.times, MAX_OPEN_FILE_GROWTH)
     )
-    return report, good
+    return report, passed
 
 
 if __name__ == "__main__":

@@ -45,13 +45,13 @@ def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
     if kill_mode == "everything":
         server.kill_all_processes()
         return server.start()
-    killed = time.monotonic()
+    killed_at = time.monotonic()
     os.kill(server.pid, signal.SIGKILL)
     assert server.process is not None
     server.process.wait()
     time.sleep(SYSTEMD_RESTART_DELAY_S)
     server.start()
-    return time.monotonic() - killed
+    return time.monotonic() - killed_at
 
 
 def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[str, Any]] | None:
@@ -63,9 +63,9 @@ def keep_refreshing(server: Sipherd, args: argparse.Namespace) -> Future[dict[st
     seconds = 2.0 * args.times + 1.0
     # Enough users that none refreshes again before its 8 s timeout (RFC 3261 §10.2).
     users = min(5_000, args.phones)
-    load = ("-u", users, "-r", users / 10, "-d", seconds)
+    options = ("-u", users, "-r", users / 10, "-d", seconds)
     return ThreadPoolExecutor(1).submit(
-        run_load_generator, server, "refresh", *load, timeout=seconds + 60, strict=False
+        run_load_generator, server, "refresh", *options, timeout=seconds + 60, strict=False
     )
 
 
@@ -73,56 +73,60 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     """Run the test and return the report and whether it passed."""
     server = Sipherd(directory, capacity=int(args.phones * 1.2))
     try:
-        cold = server.start()
-        filled = run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
-        own = f"127.0.0.1:{generator_first_port(server)}"
-        load = keep_refreshing(server, args)
-        time.sleep(REGISTRATION_WAIT_S if load else 0.0)
-        times = [time_kill_and_restart(server, args.how) for _ in range(args.times)]
-        warm = max(times)
-        load_result = load.result() if load else {"gave_up": 0, "refused": 0}
-        began = time.monotonic()
-        found = read_contact_by_user(server)
-        dump_seconds = time.monotonic() - began
-        expected = {f"u{i}": f"sip:u{i}@{own};transport=udp" for i in range(args.phones)}
-        missing = [user for user, contact in expected.items() if found.get(user) != contact]
+        cold_start_s = server.start()
+        fill_result = run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
+        generator_address = f"127.0.0.1:{generator_first_port(server)}"
+        refresh_future = keep_refreshing(server, args)
+        time.sleep(REGISTRATION_WAIT_S if refresh_future else 0.0)
+        restart_times = [time_kill_and_restart(server, args.how) for _ in range(args.times)]
+        warm_start_s = max(restart_times)
+        load_result = refresh_future.result() if refresh_future else {"gave_up": 0, "refused": 0}
+        started_at = time.monotonic()
+        contact_by_user = read_contact_by_user(server)
+        dump_seconds = time.monotonic() - started_at
+        expected = {
+            f"u{i}": f"sip:u{i}@{generator_address};transport=udp" for i in range(args.phones)
+        }
+        missing = [
+            user for user, contact in expected.items() if contact_by_user.get(user) != contact
+        ]
         count = server.statistics("usrloc:")["usrloc:registered_users"]
-        refreshed = run_load_generator(server, "refresh", "-u", 1_000, "-w", 16, "-d", 0.5)
-        check = server.run_table_check()
+        refresh_result = run_load_generator(server, "refresh", "-u", 1_000, "-w", 16, "-d", 0.5)
+        table_check = server.run_table_check()
         status = server.stop()
     finally:
         server.kill_all_processes()
     report = {
         "phones": args.phones,
-        "registered_per_second": filled["per_second"],
-        "cold_start_s": round(cold, 3),
+        "registered_per_second": fill_result["per_second"],
+        "cold_start_s": round(cold_start_s, 3),
         "how": args.how,
         "times": args.times,
-        "warm_start_s": round(warm, 3),
-        "warm_start_p50_s": round(median(times), 3),
+        "warm_start_s": round(warm_start_s, 3),
+        "warm_start_p50_s": round(median(restart_times), 3),
         "meanwhile": load_result,
         "limit_s": args.limit,
-        "found": len(found),
+        "found": len(contact_by_user),
         "registered_users": count,
         "missing": len(missing),
         "missing_examples": missing[:5],
         "ul_dump_s": round(dump_seconds, 2),
-        "refreshed_after": refreshed["done"],
-        "table_clean": check.returncode == 0,
-        "table_check": (check.stdout + check.stderr).strip()[-500:],
+        "refreshed_after": refresh_result["done"],
+        "table_clean": table_check.returncode == 0,
+        "table_check": (table_check.stdout + table_check.stderr).strip()[-500:],
         "exit_status": status,
         "tracebacks": server.count_tracebacks(),
     }
-    good = (
+    passed = (
         not missing
         and count >= args.phones
-        and warm < args.limit
-        and check.returncode == 0
+        and warm_start_s < args.limit
+        and table_check.returncode == 0
         and status == 0
         and not (load_result["gave_up"] or load_result["refused"])
         and not report["tracebacks"]
     )
-    return report, good
+    return report, passed
 
 
 if __name__ == "__main__":

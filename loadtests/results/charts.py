@@ -48,9 +48,9 @@ class Timeline:
         """Summarise the current second and append it to `stats_per_second`."""
         if self._latencies_ms:
             ordered = sorted(self._latencies_ms)
-            shown = tuple(percentile(ordered, share) for share in QUANTILES)
+            percentiles = tuple(percentile(ordered, quantile) for quantile in QUANTILES)
             self.stats_per_second.append(
-                PerSecondStats(self._current_second, len(ordered), self._failure_count, shown)
+                PerSecondStats(self._current_second, len(ordered), self._failure_count, percentiles)
             )
         self._latencies_ms, self._failure_count = [], 0
 
@@ -68,24 +68,24 @@ class ChartPanel:
 
 def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
-    at = [second.elapsed_s for second in timeline.stats_per_second]
+    times = [second.elapsed_s for second in timeline.stats_per_second]
     latencies = {
-        f"p{share * 100:.0f}": [
-            second.latency_percentiles_ms[number] for second in timeline.stats_per_second
+        f"p{quantile * 100:.0f}": [
+            second.latency_percentiles_ms[index] for second in timeline.stats_per_second
         ]
-        for number, share in enumerate(QUANTILES)
+        for index, quantile in enumerate(QUANTILES)
     }
     panels = [
         ChartPanel(
             "operations / s",
             {"": [second.operation_count for second in timeline.stats_per_second]},
-            at,
+            times,
         ),
-        ChartPanel("ms", latencies, at, is_logarithmic=True),
+        ChartPanel("ms", latencies, times, is_logarithmic=True),
         ChartPanel(
             "failures / s",
             {"": [second.failure_count for second in timeline.stats_per_second]},
-            at,
+            times,
             is_bar_chart=True,
         ),
     ]
@@ -95,7 +95,7 @@ def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
             name: [second.events.get(name, 0) for second in timeline.stats_per_second]
             for name in names
         }
-        panels.insert(2, ChartPanel("events / s", events, at, is_logarithmic=True))
+        panels.insert(2, ChartPanel("events / s", events, times, is_logarithmic=True))
     draw_panels(panels, path, title)
 
 

@@ -22,12 +22,12 @@ def build_option_parser(description: str | None, **defaults: Any) -> argparse.Ar
 
     `description`, usually the module's docstring, is shown by `--help`.
     """
-    raw = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=description, formatter_class=raw)
+    formatter = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(description=description, formatter_class=formatter)
     for name, default in defaults.items():
-        value, meaning = default if isinstance(default, tuple) else (default, None)
+        value, help_text = default if isinstance(default, tuple) else (default, None)
         flag = f"--{name.replace('_', '-')}"
-        parser.add_argument(flag, type=type(value), default=value, help=meaning)
+        parser.add_argument(flag, type=type(value), default=value, help=help_text)
     return parser
 
 
@@ -38,11 +38,11 @@ def run_and_report(
     name = Path(inspect.getfile(run)).stem
     with tempfile.TemporaryDirectory(prefix=f"{name}-") as directory:
         try:
-            report, good = run(args, Path(directory))
+            report, passed = run(args, Path(directory))
         except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
             return EXIT_NOT_PERMITTED
     if show is not None:
         show(report)
     print(json.dumps(report))
-    return 0 if good else 1
+    return 0 if passed else 1

@@ -29,21 +29,21 @@ def take_sample(
 ) -> ResourceSample:
     """Sample all of the server's processes and the named statistics."""
     titles = {pid: processes.process_title(pid) for pid in processes.process_tree_pids(server.pid)}
-    ours = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
+    server_titles = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
     statistics = read_statistics(server, *statistic_names) if statistic_names else {}
     return ResourceSample(
         elapsed_s,
-        {title: processes.private_memory_bytes(pid) for pid, title in ours.items()},
-        {title: processes.count_open_fds(pid) for pid, title in ours.items()},
+        {title: processes.private_memory_bytes(pid) for pid, title in server_titles.items()},
+        {title: processes.count_open_fds(pid) for pid, title in server_titles.items()},
         statistics,
     )
 
 
 def read_statistics(server: Sipherd, *names: str) -> dict[str, int]:
     """Return statistics over the control socket, without starting a process."""
-    answer = send_command(server.runtime_dir, "get_statistics", {"statistics": list(names)})
-    found: dict[str, int] = answer["result"]
-    return found
+    response = send_command(server.runtime_dir, "get_statistics", {"statistics": list(names)})
+    values: dict[str, int] = response["result"]
+    return values
 
 
 def config_revisions(server: Sipherd) -> dict[int, int]:
@@ -56,11 +56,11 @@ def least_squares_growth(points: Sequence[tuple[float, float]]) -> float:
     """Fit a least-squares line to (time, value) points, and return how much that line rises from
     the first time to the last.
     """
-    middle = sum(x for x, _ in points) / max(1, len(points))
-    spread = sum((x - middle) ** 2 for x, _ in points)
+    mean_x = sum(x for x, _ in points) / max(1, len(points))
+    spread = sum((x - mean_x) ** 2 for x, _ in points)
     if not spread:
         return 0.0
-    slope = sum((x - middle) * y for x, y in points) / spread
+    slope = sum((x - mean_x) * y for x, y in points) / spread
     return slope * (points[-1][0] - points[0][0])
 
 
@@ -68,11 +68,13 @@ def second_half_growth_by_key(
     samples: Sequence[ResourceSample], values_of: Callable[[ResourceSample], dict[str, int]]
 ) -> dict[str, int]:
     """Return the growth in a run's second half for each key present in all its samples."""
-    half = samples[len(samples) // 2 :]
-    names = set.intersection(*(set(values_of(item)) for item in half)) if half else set()
+    second_half = samples[len(samples) // 2 :]
+    names = (
+        set.intersection(*(set(values_of(item)) for item in second_half)) if second_half else set()
+    )
     return {
         name: round(
-            least_squares_growth([(item.elapsed_s, values_of(item)[name]) for item in half])
+            least_squares_growth([(item.elapsed_s, values_of(item)[name]) for item in second_half])
         )
         for name in names
     }
@@ -82,7 +84,7 @@ def draw_samples(
     samples: Sequence[ResourceSample], path: Path, title: str, *extra_panels: ChartPanel
 ) -> None:
     """Draw memory, descriptors and statistics over time as a PNG file."""
-    at = [sample.elapsed_s for sample in samples]
+    times = [sample.elapsed_s for sample in samples]
     names = sorted({name for sample in samples for name in sample.memory_by_process})
     memory = {
         name.removeprefix("sipherd: "): [
@@ -91,15 +93,15 @@ def draw_samples(
         for name in names
     }
     files = {"": [float(sum(sample.open_fds_by_process.values())) for sample in samples]}
-    figures = {
+    series = {
         name: [float(sample.metrics.get(name, 0)) for sample in samples]
         for name in sorted({name for sample in samples for name in sample.metrics})
     }
     panels = [
         *extra_panels,
-        ChartPanel("MB of memory", memory, at),
-        ChartPanel("open files", files, at),
+        ChartPanel("MB of memory", memory, times),
+        ChartPanel("open files", files, times),
     ]
-    if figures:
-        panels.append(ChartPanel("in use", figures, at, is_logarithmic=True))
+    if series:
+        panels.append(ChartPanel("in use", series, times, is_logarithmic=True))
     draw_panels(panels, path, title)

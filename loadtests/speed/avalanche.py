@@ -53,7 +53,7 @@ def create_server_with_users(args: argparse.Namespace, directory: Path) -> Siphe
 
 def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path) -> dict[str, Any]:
     """Run avalanche.c, print its progress, and return its result."""
-    words = {
+    options = {
         "-t": f"{server.host}:{server.port}",
         "-u": args.phones,
         "-s": args.seconds,
@@ -66,19 +66,19 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path
     }
     command = [
         str(compile_load_generator("avalanche")),
-        *(str(word) for pair in words.items() for word in pair),
+        *(str(word) for pair in options.items() for word in pair),
     ]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
-        while running.poll() is None:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        while process.poll() is None:
             time.sleep(1.0 if args.within > 10 else 0.1)
             if seconds := read_progress(progress_file):
-                done = sum(second["registered"] for second in seconds)
+                registered = sum(second["registered"] for second in seconds)
                 last = seconds[-1]
-                line = f"{last['at'] + 1:4} s: {done} registered, p99 {last['p99_ms']:.1f} ms"
+                line = f"{last['at'] + 1:4} s: {registered} registered, p99 {last['p99_ms']:.1f} ms"
                 print(line, file=sys.stderr, flush=True)
-        assert running.stdout is not None
-        found: dict[str, Any] = parse_last_json_line(running.stdout.read())
-    return found
+        assert process.stdout is not None
+        result: dict[str, Any] = parse_last_json_line(process.stdout.read())
+    return result
 
 
 def read_progress(progress_file: Path) -> list[dict[str, Any]]:
@@ -108,37 +108,39 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     server = create_server_with_users(args, directory)
     path = directory / "course.json"
     with server:
-        before = server.cpu_seconds_by_role()
-        found = run_avalanche(server, args, path)
-        spent = {role: cpu - before[role] for role, cpu in server.cpu_seconds_by_role().items()}
+        cpu_before = server.cpu_seconds_by_role()
+        result = run_avalanche(server, args, path)
+        cpu_used = {
+            role: cpu - cpu_before[role] for role, cpu in server.cpu_seconds_by_role().items()
+        }
         names = ("usrloc:registered_users", "sipherd:restarts", "sipherd:receive_drops")
-        counted = server.statistics(*names)
-        alive = (
+        statistics = server.statistics(*names)
+        is_alive = (
             processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
         )
-        check = server.run_table_check()
+        table_check = server.run_table_check()
     report = {
-        **found,
+        **result,
         "within_s": args.within,
         "spread_s": args.seconds,
-        "server_cpu_s": {role: round(cpu, 2) for role, cpu in spent.items()},
-        **counted,
-        "alive": alive,
-        "table_clean": check.returncode == 0,
-        "table_check": (check.stdout + check.stderr).strip()[-500:],
+        "server_cpu_s": {role: round(cpu, 2) for role, cpu in cpu_used.items()},
+        **statistics,
+        "alive": is_alive,
+        "table_clean": table_check.returncode == 0,
+        "table_check": (table_check.stdout + table_check.stderr).strip()[-500:],
         "tracebacks": server.count_tracebacks(),
     }
-    good = (
-        found["registered"] == args.phones == counted["usrloc:registered_users"]
-        and not counted["sipherd:restarts"]
-        and alive
-        and check.returncode == 0
+    passed = (
+        result["registered"] == args.phones == statistics["usrloc:registered_users"]
+        and not statistics["sipherd:restarts"]
+        and is_alive
+        and table_check.returncode == 0
         and not report["tracebacks"]
     )
     if args.picture:
         title = f"{args.phones} telephones with digest within {args.seconds:.0f} s"
         draw_timeline(to_timeline(read_progress(path)), args.picture, title)
-    return report, good
+    return report, passed
 
 
 def print_table(report: dict[str, Any]) -> None:

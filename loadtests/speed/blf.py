@@ -114,9 +114,9 @@ class BlfRun:
         """Run the calls without watchers and then with watchers."""
         await self.register()
         self.cpu_ms_per_call["unwatched"] = await self.measure_call_cpu_time()
-        began = time.monotonic()
+        started_at = time.monotonic()
         await self.subscribe()
-        self.subscribe_duration_s = time.monotonic() - began
+        self.subscribe_duration_s = time.monotonic() - started_at
         await asyncio.sleep(MIN_NOTIFY_INTERVAL_S)
         self.cpu_ms_per_call["watched"] = await self.measure_call_cpu_time()
 
@@ -126,9 +126,9 @@ class BlfRun:
         self.callee = RingingCallee(
             self, await SharedPhoneSocket.open(self.address, self.local_host)
         )
-        lines = (self.phone_socket, self.callee.phone_socket)
+        sockets = (self.phone_socket, self.callee.phone_socket)
         phones = [
-            Registrant(f"u{number}", lines[number >= self.phone_pair_count], self.counters)
+            Registrant(f"u{number}", sockets[number >= self.phone_pair_count], self.counters)
             for number in range(2 * self.phone_pair_count)
         ]
         for first in range(0, len(phones), REGISTER_BATCH_SIZE):
@@ -138,21 +138,23 @@ class BlfRun:
     async def subscribe(self) -> None:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
         self.blf_tracker = self.tracker_class(2 * self.phone_pair_count, self.args.watchers)
-        shown = self.blf_tracker.state_by_watcher
-        lines = [
+        states = self.blf_tracker.state_by_watcher
+        sockets = [
             await SharedPhoneSocket.open(self.address, self.local_host)
             for _ in range(WATCHER_SOCKET_COUNT)
         ]
-        for line in lines:
-            line.default_handler = partial(self.on_notify, line)
-        for first in range(0, len(shown), SUBSCRIBE_BATCH_SIZE):
-            batch = range(first, min(first + SUBSCRIBE_BATCH_SIZE, len(shown)))
-            while missing := [watcher for watcher in batch if not shown[watcher]]:
+        for phone_socket in sockets:
+            phone_socket.default_handler = partial(self.on_notify, phone_socket)
+        for first in range(0, len(states), SUBSCRIBE_BATCH_SIZE):
+            batch = range(first, min(first + SUBSCRIBE_BATCH_SIZE, len(states)))
+            while missing := [watcher for watcher in batch if not states[watcher]]:
                 for watcher in missing:
-                    line = lines[watcher % WATCHER_SOCKET_COUNT]
-                    line.send(build_subscribe(watcher, watcher // self.args.watchers, line))
+                    phone_socket = sockets[watcher % WATCHER_SOCKET_COUNT]
+                    phone_socket.send(
+                        build_subscribe(watcher, watcher // self.args.watchers, phone_socket)
+                    )
                 await wait_for_condition(
-                    lambda batch=batch: all(shown[batch.start : batch.stop]),
+                    lambda batch=batch: all(states[batch.start : batch.stop]),
                     SUBSCRIBE_RETRY_INTERVAL_S,
                 )
 
@@ -167,11 +169,14 @@ class BlfRun:
 
     async def measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
-        before, calls = self.server.cpu_seconds_by_role(), round(self.args.rate * self.args.seconds)
+        cpu_before, calls = (
+            self.server.cpu_seconds_by_role(),
+            round(self.args.rate * self.args.seconds),
+        )
         await self.make_calls(lambda call_count: call_count < calls)
-        after = self.server.cpu_seconds_by_role()
+        cpu_after = self.server.cpu_seconds_by_role()
         return {
-            role: round(1_000 * (after[role] - before[role]) / calls, 2)
+            role: round(1_000 * (cpu_after[role] - cpu_before[role]) / calls, 2)
             for role in ("udp worker", "notifier")
         }
 
@@ -180,9 +185,9 @@ class BlfRun:
         end.
         """
         tasks: list[asyncio.Task[None]] = []
-        began = time.monotonic()
+        started_at = time.monotonic()
         while should_continue(len(tasks)):
-            await asyncio.sleep(began + len(tasks) / self.args.rate - time.monotonic())
+            await asyncio.sleep(started_at + len(tasks) / self.args.rate - time.monotonic())
             await wait_for_condition(lambda: self.idle_phone_pairs, BLF_CONVERGENCE_TIMEOUT_S)
             tasks.append(asyncio.create_task(self.make_one_call(self.idle_phone_pairs.popleft())))
         await asyncio.gather(*tasks)
@@ -251,8 +256,8 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         except TimeoutError:
             run.counters.failures.append(f"not ready after {RUN_TIMEOUT_S:.0f} s")
     blf_tracker = run.blf_tracker
-    took = sorted(blf_tracker.latencies_ms) or [0.0]
-    lit = sum(state != IDLE_STATE for state in blf_tracker.state_by_watcher)
+    latencies = sorted(blf_tracker.latencies_ms) or [0.0]
+    non_idle_count = sum(state != IDLE_STATE for state in blf_tracker.state_by_watcher)
     failures = run.counters.failures
     report = {
         "phones": args.phones,
@@ -261,18 +266,21 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         "calls": round(args.rate * args.seconds),
         "changes": len(blf_tracker.latencies_ms),
         "notified": blf_tracker.notify_count,
-        "right_p50_ms": round(percentile(took, 0.5), 1),
-        "right_p99_ms": round(percentile(took, 0.99), 1),
-        "right_most_ms": round(took[-1], 1),
+        "right_p50_ms": round(percentile(latencies, 0.5), 1),
+        "right_p99_ms": round(percentile(latencies, 0.99), 1),
+        "right_most_ms": round(latencies[-1], 1),
         "call_ms": run.cpu_ms_per_call,
         "overtaken": blf_tracker.superseded_state_count,
-        "lit": lit,
+        "lit": non_idle_count,
         "failures": failures[:10],
     }
-    good = took[-1] <= MAX_NOTIFY_LATENCY_MS and not (
-        lit or blf_tracker.superseded_state_count or blf_tracker.phones_with_stale_blf or failures
+    passed = latencies[-1] <= MAX_NOTIFY_LATENCY_MS and not (
+        non_idle_count
+        or blf_tracker.superseded_state_count
+        or blf_tracker.phones_with_stale_blf
+        or failures
     )
-    return report, good
+    return report, passed
 
 
 if __name__ == "__main__":

@@ -37,11 +37,11 @@ UL_DUMP_REQUEST: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_du
 
 def timed_request(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
     """Make an HTTP request and return its duration in milliseconds and the body size."""
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     client.request(method, path, body)
     size = len(client.getresponse().read())
-    return (time.perf_counter() - began) * 1_000, size
+    return (time.perf_counter() - started_at) * 1_000, size
 
 
 def create_full_history_file(path: Path, phones: int) -> None:
@@ -49,8 +49,8 @@ def create_full_history_file(path: Path, phones: int) -> None:
     history = History.create(str(path), EVENT_HISTORY_FILE_BYTES)
     now = time.time_ns() // 1_000_000 - HISTORY_EVENT_COUNT
     for number in range(HISTORY_EVENT_COUNT):
-        caller, other = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
-        names = (caller, other, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
+        caller, callee = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
+        names = (caller, callee, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
         event = HistoryEvent(
             EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
         )
@@ -60,51 +60,51 @@ def create_full_history_file(path: Path, phones: int) -> None:
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Register the phones, run the queries, and return the report and whether it passed."""
-    metrics, control = free_port(), free_port()
+    metrics, control_port = free_port(), free_port()
     settings = (
-        f'[metrics]\nlisten = "127.0.0.1:{metrics}"\n[control]\nhttp = "127.0.0.1:{control}"\n'
+        f'[metrics]\nlisten = "127.0.0.1:{metrics}"\n[control]\nhttp = "127.0.0.1:{control_port}"\n'
     )
     settings += f"history_bytes = {EVENT_HISTORY_FILE_BYTES}\n"
     server = Sipherd(directory, capacity=args.phones, settings=settings)
     create_full_history_file(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
     with server:
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
-        until = time.monotonic() + args.seconds
+        deadline = time.monotonic() + args.seconds
 
-        def repeat(port: int, pause: float, *request: str) -> list[tuple[float, int]]:
-            found = []
-            while time.monotonic() < until:
-                found.append(timed_request(port, *request))
-                time.sleep(pause)
-            return found
+        def repeat(port: int, pause_s: float, *request: str) -> list[tuple[float, int]]:
+            results = []
+            while time.monotonic() < deadline:
+                results.append(timed_request(port, *request))
+                time.sleep(pause_s)
+            return results
 
         with ThreadPoolExecutor(args.pages + 3) as threads:
-            dumps = threads.submit(repeat, control, 0.0, "POST", "/mi", UL_DUMP_REQUEST)
+            dumps = threads.submit(repeat, control_port, 0.0, "POST", "/mi", UL_DUMP_REQUEST)
             scrapes = threads.submit(repeat, metrics, 0.5, "GET", "/metrics")
             pages = [
-                threads.submit(repeat, control, 2.0, "GET", f"/?q=u{number}")
+                threads.submit(repeat, control_port, 2.0, "GET", f"/?q=u{number}")
                 for number in range(args.pages)
             ]
             health = threads.submit(repeat, metrics, 0.01, "GET", "/health")
-        times = [item for item, _ in health.result()]
-        opened = [item for page in pages for item, _ in page.result()]
-        past = []
+        health_ms = [item for item, _ in health.result()]
+        page_ms = [item for page in pages for item, _ in page.result()]
+        history_ms = []
         for number in range(HISTORY_QUERY_COUNT):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             assert server.ctl("history", about=f"u{number}")["events"]
-            past.append((time.perf_counter() - began) * 1_000)
+            history_ms.append((time.perf_counter() - started_at) * 1_000)
         report = {
             "phones": args.phones,
-            "health_p50_ms": round(statistics.median(times), 1),
-            "health_most_ms": round(max(times), 1),
+            "health_p50_ms": round(statistics.median(health_ms), 1),
+            "health_most_ms": round(max(health_ms), 1),
             "dumps": len(dumps.result()),
             "dump_bytes": max(size for _, size in dumps.result()),
-            "page_ms": round(statistics.median(opened), 1),
-            "history_ms": round(max(past), 1),
+            "page_ms": round(statistics.median(page_ms), 1),
+            "history_ms": round(max(history_ms), 1),
             "scrape_ms": round(statistics.median(item for item, _ in scrapes.result()), 1),
         }
-    return report, max(times) <= MAX_HEALTH_CHECK_LATENCY_MS and max(
-        past
+    return report, max(health_ms) <= MAX_HEALTH_CHECK_LATENCY_MS and max(
+        history_ms
     ) <= MAX_HISTORY_QUERY_LATENCY_MS
 
 

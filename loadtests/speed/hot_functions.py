@@ -71,11 +71,11 @@ def find_modules_running_symbol(
     module = module_of_symbol(symbol)
     if module and definitions[symbol] == 1:
         return {module}
-    found = [
-        find_modules_running_symbol(each, callers, definitions, {*seen, symbol})
-        for each in callers[symbol]
+    module_sets = [
+        find_modules_running_symbol(caller, callers, definitions, {*seen, symbol})
+        for caller in callers[symbol]
     ]
-    return set().union(*found) or {"proxy.shared_code"}
+    return set().union(*module_sets) or {"proxy.shared_code"}
 
 
 def linker_glob_for_symbol(module: str, symbol: str) -> str:
@@ -95,12 +95,12 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         for profile in run_profiler(PROFILED_OPERATIONS, 1, Path(directory)).values():
             callers = read_callers(profile)
-            found = [
+            entries = [
                 f"{module} {linker_glob_for_symbol(module, symbol)}\n"
                 for symbol in list(callers)
                 for module in find_modules_running_symbol(symbol, callers, definitions)
             ]
-            lines |= dict.fromkeys(sorted(found))
+            lines |= dict.fromkeys(sorted(entries))
     HOT_FUNCTIONS_FILE.write_text(FILE_HEADER + "".join(lines))
     print(f"{len(lines)} functions")
 

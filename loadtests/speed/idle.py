@@ -47,14 +47,16 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
         for node in nodes:
             stack.enter_context(node)
         time.sleep(STARTUP_WAIT_S)
-        before, began = cpu_seconds_by_process(nodes[0]), time.monotonic()
+        cpu_before, started_at = cpu_seconds_by_process(nodes[0]), time.monotonic()
         time.sleep(args.seconds)
-        used, took = cpu_seconds_by_process(nodes[0]), time.monotonic() - began
-    shares = {name: 100 * (used[name] - before[name]) / took for name in used}
-    total = sum(shares.values())
+        cpu_after, elapsed_s = cpu_seconds_by_process(nodes[0]), time.monotonic() - started_at
+    percentages = {
+        name: 100 * (cpu_after[name] - cpu_before[name]) / elapsed_s for name in cpu_after
+    }
+    total = sum(percentages.values())
     by_process = {
-        name.removeprefix("sipherd: "): round(share, 3)
-        for name, share in sorted(shares.items(), key=lambda item: -item[1])
+        name.removeprefix("sipherd: "): round(percent, 3)
+        for name, percent in sorted(percentages.items(), key=lambda item: -item[1])
     }
     return {
         "per_cent": round(total, 2),

@@ -67,23 +67,23 @@ def run_profiler(
 ) -> dict[str, Path]:
     """Run Valgrind once and return the profile file of each operation."""
     command = [*VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
-    words = [
+    argv = [
         "-m",
         "loadtests.nodes.counted_streams",
         str(OPERATIONS_PER_BATCH),
         str(batch_count),
         *operations,
     ]
-    ended = subprocess.run(
-        [*command, *words],
+    result = subprocess.run(
+        [*command, *argv],
         env={**os.environ, "PYTHONHASHSEED": "0", "PADDING": "." * env_padding_bytes},
         capture_output=True,
         text=True,
         check=False,
     )
-    if ended.returncode:
-        raise SystemExit(ended.stderr[-2_000:])
-    processes = ended.stdout.split()
+    if result.returncode:
+        raise SystemExit(result.stderr[-2_000:])
+    processes = result.stdout.split()
     return {item: directory / f"{pid}.1" for item, pid in zip(operations, processes, strict=True)}
 
 
@@ -93,12 +93,12 @@ def collect_lowest_cost_profiles(
     """Profile the operations `runs` times, and return for each the profile file with the lowest
     instruction count.
     """
-    found = [
+    all_profiles = [
         run_profiler(operations, PROFILED_BATCH_COUNT, directory, 1_000 * run)
         for run in range(runs)
     ]
     return {
-        operation: min((run[operation] for run in found), key=instructions_per_operation)
+        operation: min((run[operation] for run in all_profiles), key=instructions_per_operation)
         for operation in operations
     }
 
@@ -213,10 +213,10 @@ def sum_costs_by_label(
     """Group the profiled functions by the result of `label`, and return the total instruction count
     of each group.
     """
-    found: collections.Counter[str] = collections.Counter()
+    totals: collections.Counter[str] = collections.Counter()
     for function, cost in costs.items():
-        found[label(function)] += cost
-    return found
+        totals[label(function)] += cost
+    return totals
 
 
 def print_uncompiled_function_calls(operations: Sequence[str], rows: int) -> None:

@@ -47,13 +47,13 @@ def offer_load_to_rate_limiter(
     requests to the file `log`.
     """
     admitted = bytearray()
-    begin, sent = now_ms(), 0
+    start_ms, sent = now_ms(), 0
     while (now := now_ms()) < until_ms:
-        while sent < (now - begin) * rate:
+        while sent < (now - start_ms) * rate:
             sent += 1
-            moment = now_ms()
-            if pipes.check_request(b"load", limit, algorithm, moment) == ADMITTED:
-                admitted += struct.pack("=Q", moment)
+            time_ms = now_ms()
+            if pipes.check_request(b"load", limit, algorithm, time_ms) == ADMITTED:
+                admitted += struct.pack("=Q", time_ms)
         time.sleep(0.001)
     log.write_bytes(bytes(admitted))
 
@@ -94,13 +94,15 @@ def run(algorithm: int, load_factor: int, arguments: argparse.Namespace, directo
     feed_load_samples(pipes, load_factor, until_ms)
     for pid in children:
         os.waitpid(pid, 0)
-    moments = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
+    admitted_at = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
     offered = arguments.limit * load_factor * arguments.seconds
-    peak = max(Counter(moment // RATE_LIMIT_INTERVAL_MS for moment in moments).values(), default=0)
+    peak = max(
+        Counter(time_ms // RATE_LIMIT_INTERVAL_MS for time_ms in admitted_at).values(), default=0
+    )
     print(
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {load_factor:3}x offered {offered:7} admitted "
-        f"{len(moments):6} "
-        f"({len(moments) / offered:4.0%}) most in one interval {peak:5}",
+        f"{len(admitted_at):6} "
+        f"({len(admitted_at) / offered:4.0%}) most in one interval {peak:5}",
         flush=True,
     )
     return peak <= limit or algorithm in {
@@ -116,10 +118,10 @@ def describe_rate_check_cost(algorithm: int) -> str:
     pipes = RateLimitTable.create(None, 16, RATE_LIMIT_TIMING, seed=7)
     descriptions = []
     for limit in (2**31 - 1, 0):
-        begin = time.perf_counter_ns()
+        start_ns = time.perf_counter_ns()
         for _ in range(TIMED_RATE_CHECK_COUNT):
             pipes.check_request(b"load", limit, algorithm, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - begin) / TIMED_RATE_CHECK_COUNT)
+        descriptions.append((time.perf_counter_ns() - start_ns) / TIMED_RATE_CHECK_COUNT)
     return (
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {descriptions[0]:4.0f} ns admits, "
         f"{descriptions[1]:4.0f} ns refuses"
@@ -133,14 +135,14 @@ def describe_flood_guard_cost() -> str:
     sources = FloodSourceTable.create(
         None, 65_536, sampling_interval_ms=2_000, max_datagrams_per_interval=2**31, seed=7
     )
-    first, descriptions = parse_source_key("10.0.0.1"), []
-    for spread, banned in ((1, False), (10_000, False), (1, True)):
-        if banned:
-            sources.ban(first, 2_000_000)
-        begin = time.perf_counter_ns()
+    first_source, descriptions = parse_source_key("10.0.0.1"), []
+    for source_count, is_banned in ((1, False), (10_000, False), (1, True)):
+        if is_banned:
+            sources.ban(first_source, 2_000_000)
+        start_ns = time.perf_counter_ns()
         for number in range(TIMED_RATE_CHECK_COUNT):
-            sources.count_datagram(first + number % spread, 1_000_000)
-        descriptions.append((time.perf_counter_ns() - begin) / TIMED_RATE_CHECK_COUNT)
+            sources.count_datagram(first_source + number % source_count, 1_000_000)
+        descriptions.append((time.perf_counter_ns() - start_ns) / TIMED_RATE_CHECK_COUNT)
     return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
         *descriptions
     )
@@ -151,7 +153,7 @@ def main() -> int:
     parser = build_option_parser(__doc__, workers=4, seconds=4, limit=(200, "per second"))
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        held = [
+        results = [
             run(algorithm, load_factor, arguments, Path(directory))
             for algorithm in range(len(algorithms.ALGORITHM_NAMES))
             for load_factor in OFFERED_LOAD_MULTIPLIERS
@@ -159,7 +161,7 @@ def main() -> int:
     for algorithm in range(len(algorithms.ALGORITHM_NAMES)):
         print(describe_rate_check_cost(algorithm))
     print(describe_flood_guard_cost())
-    return 0 if all(held) else 1
+    return 0 if all(results) else 1
 
 
 if __name__ == "__main__":

@@ -40,15 +40,15 @@ def measure_registration_memory(
     with server:
         # warm up, to exclude the fixed cost of serving
         run_load_generator(server, "options", "-d", 1.0, "-w", 128)
-        before = processes.pss_bytes(server.pid)
+        pss_before = processes.pss_bytes(server.pid)
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256, *extra)
         time.sleep(6)  # Kamailio keeps a finished transaction for 5 s
-        after = processes.pss_bytes(server.pid)
+        pss_after = processes.pss_bytes(server.pid)
         files = sum(file.stat().st_size for file in directory.rglob("location*") if file.is_file())
     return {
-        "before": before,
-        "after": after,
-        "bytes_per_phone": round((after - before) / args.phones, 1),
+        "before": pss_before,
+        "after": pss_after,
+        "bytes_per_phone": round((pss_after - pss_before) / args.phones, 1),
         "table_file_bytes_per_phone": round(files / args.phones, 1),
     }
 

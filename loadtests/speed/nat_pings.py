@@ -53,9 +53,11 @@ class PhonesBehindNat:
         """Register all phones, each with its private address in Contact."""
         port = self.socket.getsockname()[1]
         for number in range(phones):
-            inside = b"192.168.%d.%d:5060" % (number >> 8 & 0xFF, number & 0xFF)
+            private_address = b"192.168.%d.%d:5060" % (number >> 8 & 0xFF, number & 0xFF)
             datagram = build_register(f"u{number}", port, expires=7200)
-            self.socket.send(re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + inside, datagram))
+            self.socket.send(
+                re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + private_address, datagram)
+            )
             while number - self.registered_count > MAX_REGISTERS_IN_FLIGHT:
                 self.respond_to_due_pings(0.05)
         self.respond_to_pings_until(lambda: self.registered_count >= phones, 30)
@@ -81,9 +83,9 @@ class PhonesBehindNat:
             if data.startswith(b"OPTIONS"):
                 self.ping_count_by_second[int(now)] += 1
                 lines = b"".join(HEADERS_TO_ECHO_PATTERN.findall(data))
-                answer = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
+                response = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
                 heapq.heappush(
-                    self.scheduled_responses, (now + random.uniform(*ROUND_TRIP_RANGE_S), answer)
+                    self.scheduled_responses, (now + random.uniform(*ROUND_TRIP_RANGE_S), response)
                 )
             elif data.startswith(b"SIP/2.0 200"):
                 self.registered_count += 1
@@ -97,13 +99,13 @@ class PhonesBehindNat:
 
 def measure_cpu_percent(server: Sipherd, phones: PhonesBehindNat, seconds: float) -> float:
     """Return the server's usage in percent of a core, the lowest of three intervals."""
-    found = []
+    percentages = []
     for _ in range(3):
-        before, started_at = processes.tree_cpu_seconds(server.pid), time.monotonic()
+        cpu_before, started_at = processes.tree_cpu_seconds(server.pid), time.monotonic()
         phones.respond_to_pings_until(lambda: False, seconds / 3)
-        used = processes.tree_cpu_seconds(server.pid) - before
-        found.append(100 * used / (time.monotonic() - started_at))
-    return min(found)
+        cpu_s = processes.tree_cpu_seconds(server.pid) - cpu_before
+        percentages.append(100 * cpu_s / (time.monotonic() - started_at))
+    return min(percentages)
 
 
 def pings_per_second(phones: PhonesBehindNat, begin: int, end: int) -> list[int]:
@@ -120,24 +122,24 @@ def run(phone_count: int, interval: int, directory: Path) -> dict[str, object]:
         # a phone that has just sent something is not pinged
         phones.respond_to_pings_until(lambda: False, interval + 1)
         begin = int(time.monotonic()) + 1
-        busy = measure_cpu_percent(server, phones, interval + 2)
+        busy_percent = measure_cpu_percent(server, phones, interval + 2)
         baseline = pings_per_second(phones, begin, begin + interval)
         os.kill(server.worker_pids()[0], signal.SIGKILL)
-        killed = int(time.monotonic())
+        killed_at = int(time.monotonic())
         phones.respond_to_pings_until(lambda: False, interval)
-        after = pings_per_second(phones, killed, killed + interval - 1)
+        rates_after_kill = pings_per_second(phones, killed_at, killed_at + interval - 1)
         config = server.config_path
         config.write_text(config.read_text().replace(settings, "[nat]\nping = 0\n"))
         os.kill(server.pid, signal.SIGHUP)
         phones.respond_to_pings_until(lambda: False, 5)
-        idle = measure_cpu_percent(server, phones, interval)
+        idle_percent = measure_cpu_percent(server, phones, interval)
     return {
         "phones": phones.registered_count,
         "pings_per_round": sum(baseline),
         "most_in_a_second": max(baseline),
-        "most_after_a_death": max(after),
-        "cost_percent": round(busy - idle, 2),
-        "idle_percent": round(idle, 2),
+        "most_after_a_death": max(rates_after_kill),
+        "cost_percent": round(busy_percent - idle_percent, 2),
+        "idle_percent": round(idle_percent, 2),
     }
 
 
@@ -147,15 +149,15 @@ def main() -> None:
     )
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        found = run(args.phones, args.interval, Path(directory))
-    print(json.dumps(found))
-    fair = args.phones / args.interval
-    costs, burst = found["cost_percent"], found["most_after_a_death"]
-    assert isinstance(costs, float)
-    assert isinstance(burst, int)
+        report = run(args.phones, args.interval, Path(directory))
+    print(json.dumps(report))
+    normal_rate = args.phones / args.interval
+    cost_percent, peak_rate = report["cost_percent"], report["most_after_a_death"]
+    assert isinstance(cost_percent, float)
+    assert isinstance(peak_rate, int)
     raise SystemExit(
-        costs > MAX_CPU_PERCENT * args.phones / 100_000
-        or burst > MAX_PEAK_TO_NORMAL_PING_RATIO * fair
+        cost_percent > MAX_CPU_PERCENT * args.phones / 100_000
+        or peak_rate > MAX_PEAK_TO_NORMAL_PING_RATIO * normal_rate
     )
 
 

@@ -77,20 +77,20 @@ async def route(request):
 
 def split_cpus() -> tuple[set[int], set[int]]:
     """Split the CPUs between server and generator; a single CPU is shared."""
-    every = sorted(os.sched_getaffinity(0))
-    middle = len(every) // 2
-    return (set(every[:middle]), set(every[middle:])) if middle else (set(every), set(every))
+    cpus = sorted(os.sched_getaffinity(0))
+    middle = len(cpus) // 2
+    return (set(cpus[:middle]), set(cpus[middle:])) if middle else (set(cpus), set(cpus))
 
 
 @contextmanager
 def pin_to_cpus(cpus: set[int]) -> Iterator[None]:
     """Pin the processes started in this context to the given CPUs."""
-    before = os.sched_getaffinity(0)
+    original = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cpus)
     try:
         yield
     finally:
-        os.sched_setaffinity(0, before)
+        os.sched_setaffinity(0, original)
 
 
 @dataclass
@@ -143,18 +143,18 @@ def measure_capacity(server: Server, max_in_flight: int, seconds: float) -> dict
     mix: tuple[object, ...] = ("-u", USER_COUNT, "-w", max_in_flight, "-c", OPERATIONS_PER_CALL)
     # warm up caches and branch predictors
     run_load_generator(server, "mix", *mix, "-d", 1, strict=False)
-    done = run_load_generator(server, "mix", *mix, "-d", seconds, strict=False)
-    refresh = run_load_generator(
+    mix_result = run_load_generator(server, "mix", *mix, "-d", seconds, strict=False)
+    refresh_result = run_load_generator(
         server, "refresh", "-u", USER_COUNT, "-w", max_in_flight, "-d", 2, strict=False
     )
     call = run_load_generator(
         server, "call", "-u", USER_COUNT, "-w", max_in_flight // 2, "-d", 2, strict=False
     )
-    weight = call["server_cpu_us"] / refresh["server_cpu_us"]
+    weight = call["server_cpu_us"] / refresh_result["server_cpu_us"]
     return {
-        "operations": done["per_second"],
+        "operations": mix_result["per_second"],
         "weight": weight,
-        "work": (done["refreshes"] + weight * done["calls"]) / done["seconds"],
+        "work": (mix_result["refreshes"] + weight * mix_result["calls"]) / mix_result["seconds"],
     }
 
 
@@ -163,15 +163,15 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
     met.
     """
     shed = results["shed"]
-    always = {
+    untimed_criteria = {
         "everything within calls was served": results["byes"] == results["byes_answered"] > 0,
         "work was turned away and counted": sum(shed.values()) > 0,
         "no worker was replaced": results["restarts"] == 0,
         "no fault of ours was found": results["internal_errors"] == 0,
     }
     if untimed:
-        return always
-    return always | {
+        return untimed_criteria
+    return untimed_criteria | {
         # timed only: a starved process drops packets
         "nothing was lost in queues": results["receive_drops"] == 0,
         f"goodput is {MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"] >= MIN_GOODPUT_RATIO,
@@ -212,13 +212,13 @@ def offer_load_until_min_operations(
     """Repeat the load until more calls and REGISTER refreshes than the `--least` option requires
     have completed, and return the summed counters.
     """
-    found = dict.fromkeys(GENERATOR_COUNTERS_TO_SUM, 0)
+    totals = dict.fromkeys(GENERATOR_COUNTERS_TO_SUM, 0)
     for _ in range(MAX_LOAD_REPETITIONS):
-        last = offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)
-        found = {name: found[name] + last[name] for name in GENERATOR_COUNTERS_TO_SUM}
-        if min(found["byes"], found["refreshes"]) > args.least:
+        result = offer_fixed_rate_load(server, max_in_flight, args.rate, args.seconds)
+        totals = {name: totals[name] + result[name] for name in GENERATOR_COUNTERS_TO_SUM}
+        if min(totals["byes"], totals["refreshes"]) > args.least:
             break
-    return last | found
+    return result | totals
 
 
 def measure_overload_phases(
@@ -229,41 +229,45 @@ def measure_overload_phases(
     rate = args.rate or args.factor * capacity["operations"]
     print(f"capacity {capacity}, offering {rate:.0f}/s", file=sys.stderr, flush=True)
     memory.samples.clear()
-    half = round(capacity["operations"] / 2)
-    found = offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half)
+    half_rate = round(capacity["operations"] / 2)
+    result = offer_fixed_rate_load(server, max_in_flight, rate, args.seconds, "-A", half_rate)
     # Exclude the work done in the ten seconds at half capacity.
-    calm = 10 * capacity["work"] / 2
-    work = (found["refreshes"] + capacity["weight"] * found["calls"] - calm) / args.seconds
-    return found | {"capacity": capacity, "goodput": work / capacity["work"]}
+    recovery_work = 10 * capacity["work"] / 2
+    work = (
+        result["refreshes"] + capacity["weight"] * result["calls"] - recovery_work
+    ) / args.seconds
+    return result | {"capacity": capacity, "goodput": work / capacity["work"]}
 
 
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
-    theirs, ours = split_cpus()
+    server_cpus, generator_cpus = split_cpus()
     window = SLOW_POLICY_OPERATIONS_IN_FLIGHT if args.policy_us else OPERATIONS_IN_FLIGHT
-    with pin_to_cpus(theirs):
+    with pin_to_cpus(server_cpus):
         server = create_server(directory, args.policy_us)
         server.start()
     try:
-        with pin_to_cpus(ours), MemorySampler(server) as memory:
+        with pin_to_cpus(generator_cpus), MemorySampler(server) as memory:
             if args.untimed:
-                found = offer_load_until_min_operations(server, window, args)
+                results = offer_load_until_min_operations(server, window, args)
             else:
-                found = measure_overload_phases(server, window, args, memory)
-        counted = server.statistics("sipherd:")
+                results = measure_overload_phases(server, window, args, memory)
+        statistics = server.statistics("sipherd:")
         log = server.log
     finally:
         server.stop()
-    found |= {
-        "shed": {name[13:]: n for name, n in counted.items() if name.startswith("sipherd:shed_")},
-        "overloads": counted["sipherd:overloads"],
-        "restarts": counted["sipherd:restarts"],
-        "internal_errors": counted["sipherd:internal_errors"],
-        "receive_drops": counted["sipherd:receive_drops"] + counted["sipherd:inbox_full"],
+    results |= {
+        "shed": {
+            name[13:]: n for name, n in statistics.items() if name.startswith("sipherd:shed_")
+        },
+        "overloads": statistics["sipherd:overloads"],
+        "restarts": statistics["sipherd:restarts"],
+        "internal_errors": statistics["sipherd:internal_errors"],
+        "receive_drops": statistics["sipherd:receive_drops"] + statistics["sipherd:inbox_full"],
         "growth_bytes": memory.memory_growth,
         "lines": [line for line in log.splitlines() if "overload" in line][:8],
     }
-    return found
+    return results
 
 
 def main() -> int:
@@ -274,11 +278,11 @@ def main() -> int:
     if args.untimed and not args.rate:
         parser.error("--untimed needs a --rate, for nothing is measured")
     with tempfile.TemporaryDirectory(prefix="overload-") as directory:
-        found = run(args, Path(directory))
-    verdict = evaluate_pass_criteria(found, args.untimed)
-    for criterion, met in verdict.items():
-        print(f"{'met' if met else 'NOT MET':8}{criterion}", file=sys.stderr)
-    print(json.dumps({**found, "bars": verdict}))
+        results = run(args, Path(directory))
+    verdict = evaluate_pass_criteria(results, args.untimed)
+    for criterion, is_met in verdict.items():
+        print(f"{'met' if is_met else 'NOT MET':8}{criterion}", file=sys.stderr)
+    print(json.dumps({**results, "bars": verdict}))
     return 0 if all(verdict.values()) else 1
 
 

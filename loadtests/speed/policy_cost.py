@@ -74,13 +74,13 @@ class PolicyBenchmark:
         self.worker.deliver(self.bob.register(), self.bob.at)
         data = [self.build_request() for _ in range(MESSAGES_PER_ROUND)]
         receive, source = self.worker.core.receive, self.phone.at
-        began = time.process_time()
-        for item in data:
-            receive(item, source, 0)
-        took = time.process_time() - began
+        started_at = time.process_time()
+        for datagram in data:
+            receive(datagram, source, 0)
+        cpu_s = time.process_time() - started_at
         self.worker.layer.outbox.clear()
         self.worker.wait(400)
-        return took / MESSAGES_PER_ROUND * 1e6
+        return cpu_s / MESSAGES_PER_ROUND * 1e6
 
 
 def measure_policy_cost(kind: str) -> tuple[float, float]:
@@ -94,8 +94,8 @@ def measure_policy_cost(kind: str) -> tuple[float, float]:
         gc.disable()
         best = [float("inf"), float("inf")]
         for _ in range(ROUND_COUNT):
-            for number, bare in enumerate(pair):
-                best[number] = min(best[number], bare.measure_us_per_message())
+            for index, benchmark in enumerate(pair):
+                best[index] = min(best[index], benchmark.measure_us_per_message())
         gc.enable()
     return best[0], best[1]
 
@@ -106,10 +106,10 @@ def main() -> int:
     worst = 0.0
     print(f"{'request':10} {'without':>9} {'with':>9} {'policy':>9}   µs per message")
     for kind in PolicyBenchmark.SIP_METHODS:
-        without, with_policy = measure_policy_cost(kind)
-        share = with_policy - without
-        worst = max(worst, share)
-        print(f"{kind:10} {without:9.2f} {with_policy:9.2f} {share:9.2f}")
+        baseline, with_policy = measure_policy_cost(kind)
+        policy_us = with_policy - baseline
+        worst = max(worst, policy_us)
+        print(f"{kind:10} {baseline:9.2f} {with_policy:9.2f} {policy_us:9.2f}")
     print(f"at most {worst:.2f} of {MAX_POLICY_CPU_US} µs")
     return int(worst > MAX_POLICY_CPU_US)
 

@@ -31,7 +31,7 @@ def attempt_profile_joins(
     table: ProfileTable, process_index: int, rounds: int, joins_per_round: int, cap: int
 ) -> int:
     """Make `joins_per_round` join attempts per round and return the number of lock timeouts."""
-    late = 0
+    lock_timeouts = 0
     for round_ in range(rounds):
         key = b"trunk\0%d" % round_
         for number in range(joins_per_round):
@@ -41,8 +41,8 @@ def attempt_profile_joins(
                     table.join(key, dialog_id, 1, cap, FIXED_TIMESTAMP)
                     break
                 except LockTimeout:
-                    late += 1
-    return late
+                    lock_timeouts += 1
+    return lock_timeouts
 
 
 def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
@@ -50,22 +50,24 @@ def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
     exactly `cap` calls.
     """
     table = ProfileTable.create(None, 2 * rounds, 4 * rounds * cap)
-    item = 10 * cap // workers
+    joins_per_round = 10 * cap // workers
     children = []
     for index in range(workers):
         pid = os.fork()
         if pid == 0:
-            attempt_profile_joins(table, index, rounds, item, cap)
+            attempt_profile_joins(table, index, rounds, joins_per_round, cap)
             os._exit(0)
         children.append(pid)
     for pid in children:
         os.waitpid(pid, 0)
-    exact = sum(
+    exact_rounds = sum(
         table.member_count(b"trunk\0%d" % round_, FIXED_TIMESTAMP) == cap
         for round_ in range(rounds)
     )
-    print(f"{exact} of {rounds} rounds admitted exactly {cap} of {workers * item}")
-    return exact == rounds
+    print(
+        f"{exact_rounds} of {rounds} rounds admitted exactly {cap} of {workers * joins_per_round}"
+    )
+    return exact_rounds == rounds
 
 
 def describe_profile_costs(size: int) -> str:
@@ -75,21 +77,23 @@ def describe_profile_costs(size: int) -> str:
     table = ProfileTable.create(None, 64, 4 * size)
     for number in range(size):
         table.join(b"all\0", make_dialog_id(number), 1, 0, FIXED_TIMESTAMP)
-    steps = [make_dialog_id(size + number) for number in range(min(TIMED_OPERATION_COUNT, size))]
-    started = time.perf_counter_ns()
-    for step in steps:
-        table.join(b"all\0", step, 1, 10 * size, FIXED_TIMESTAMP)
-    joined = time.perf_counter_ns()
-    for _ in steps:
+    dialog_ids = [
+        make_dialog_id(size + number) for number in range(min(TIMED_OPERATION_COUNT, size))
+    ]
+    start_ns = time.perf_counter_ns()
+    for dialog_id in dialog_ids:
+        table.join(b"all\0", dialog_id, 1, 10 * size, FIXED_TIMESTAMP)
+    joined_ns = time.perf_counter_ns()
+    for _ in dialog_ids:
         table.member_count(b"all\0", FIXED_TIMESTAMP)
-    started_at = time.perf_counter_ns()
-    for step in steps:
-        table.remove_member(b"all\0", step, FIXED_TIMESTAMP)
-    left = time.perf_counter_ns()
-    count = len(steps)
+    counted_ns = time.perf_counter_ns()
+    for dialog_id in dialog_ids:
+        table.remove_member(b"all\0", dialog_id, FIXED_TIMESTAMP)
+    left_ns = time.perf_counter_ns()
+    count = len(dialog_ids)
     return (
-        f"{size:>7} members: join {(joined - started) // count} ns, "
-        f"size {(started_at - joined) // count} ns, leave {(left - started_at) // count} ns"
+        f"{size:>7} members: join {(joined_ns - start_ns) // count} ns, "
+        f"size {(counted_ns - joined_ns) // count} ns, leave {(left_ns - counted_ns) // count} ns"
     )
 
 

@@ -51,51 +51,59 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Write subscribers to the first node's database, and measure how long the changes take to
     reach the second node.
     """
-    path, other = (directory / f"{n}.db" for n in (1, 2))
-    for file in (path, other):
+    path, second_path = (directory / f"{n}.db" for n in (1, 2))
+    for file in (path, second_path):
         create_tables(f"sqlite:///{file}")
     first, second = make_cluster_pair(
-        directory, 1_000, [SETTINGS.format(file) for file in (path, other)]
+        directory, 1_000, [SETTINGS.format(file) for file in (path, second_path)]
     )
     with first, second:
         pids = storage_pid_of(first), storage_pid_of(second)
-        before = processes.private_memory_bytes(pids[1])
+        memory_before = processes.private_memory_bytes(pids[1])
         users = [(f"user{number}", DOMAIN, f"{number:064}") for number in range(args.users)]
-        began = time.monotonic()
+        started_at = time.monotonic()
         run_sqlite_statement(
             path, "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)", *users
         )
 
         def has_all() -> bool:
-            return run_sqlite_statement(other, "SELECT count(*) FROM subscriber") == [(args.users,)]
+            return run_sqlite_statement(second_path, "SELECT count(*) FROM subscriber") == [
+                (args.users,)
+            ]
 
         wait_until(has_all, WAIT_TIMEOUT_S, 0.2)
-        copied, cost = time.monotonic() - began, [processes.tree_cpu_seconds(pid) for pid in pids]
-        times = []
+        copy_s, cost = (
+            time.monotonic() - started_at,
+            [processes.tree_cpu_seconds(pid) for pid in pids],
+        )
+        latencies = []
         for number in range(args.changes):
-            began = time.monotonic()
+            started_at = time.monotonic()
             run_sqlite_statement(
                 path, f"UPDATE subscriber SET ha1 = 'new' WHERE username = 'user{number}'"
             )
             query = f"SELECT ha1 FROM subscriber WHERE username = 'user{number}'"
             wait_until(
-                lambda query=query: run_sqlite_statement(other, query) == [("new",)], WAIT_TIMEOUT_S
+                lambda query=query: run_sqlite_statement(second_path, query) == [("new",)],
+                WAIT_TIMEOUT_S,
             )
-            times.append(time.monotonic() - began)
+            latencies.append(time.monotonic() - started_at)
         time.sleep(IDLE_PERIOD_S)
-        busy = processes.tree_cpu_seconds(pids[0])
+        cpu_before = processes.tree_cpu_seconds(pids[0])
         time.sleep(IDLE_PERIOD_S)
         report = {
             "users": args.users,
-            "copied_s": round(copied, 1),
+            "copied_s": round(copy_s, 1),
             "cpu_s": [round(item, 1) for item in cost],
-            "change_p50_s": round(statistics.median(times), 2),
-            "change_most_s": round(max(times), 2),
-            "idle_cpu": round((processes.tree_cpu_seconds(pids[0]) - busy) / IDLE_PERIOD_S, 4),
-            "memory_mb": round((processes.private_memory_bytes(pids[1]) - before) / 1e6, 1),
+            "change_p50_s": round(statistics.median(latencies), 2),
+            "change_most_s": round(max(latencies), 2),
+            "idle_cpu": round(
+                (processes.tree_cpu_seconds(pids[0]) - cpu_before) / IDLE_PERIOD_S, 4
+            ),
+            "memory_mb": round((processes.private_memory_bytes(pids[1]) - memory_before) / 1e6, 1),
         }
         return report, run_sqlite_statement(path, SELECT_USERS_SQL) == run_sqlite_statement(
-            other, SELECT_USERS_SQL
+            second_path, SELECT_USERS_SQL
         )
 
 

@@ -64,15 +64,15 @@ def build_push_register(local_address: HasLocalAddress, user: str, transport: st
 
 def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
     """Register all apps over one TCP connection and then close it."""
-    site = StreamPhone(port, None)
+    phone = StreamPhone(port, None)
     for first in range(0, len(users), REGISTERS_IN_FLIGHT):
         batch = users[first : first + REGISTERS_IN_FLIGHT]
-        site.sock.sendall(
-            "".join(build_push_register(site, user, "TCP") for user in batch).encode()
+        phone.sock.sendall(
+            "".join(build_push_register(phone, user, "TCP") for user in batch).encode()
         )
         for _ in batch:
-            site.expect_message(b"SIP/2.0 200")
-    site.sock.close()
+            phone.expect_message(b"SIP/2.0 200")
+    phone.sock.close()
     name = "sipherd:streams_open"
     wait_for(lambda: server.statistics(name)[name] == 0)
 
@@ -106,13 +106,13 @@ class PushCallRun:
         )
         count, seconds = int(self.args.rate * self.args.seconds), self.args.seconds
         awake = [f"awake{number % CONNECTED_MOBILE_APP_COUNT}" for number in range(count // 3)]
-        found = {
+        results = {
             "awake": await self.call_users(awake, seconds / 3),
             "asleep": await self.call_users(suspended_apps[:count], seconds),
         }
         await asyncio.sleep(self.args.answer_s + 1)  # wait for the last end-of-call pushes
         await runner.cleanup()
-        return found
+        return results
 
     async def handle_push_request(self, request: web.Request) -> web.Response:
         """Act as a slow push service: wait, then respond to the push request and make the app
@@ -131,12 +131,12 @@ class PushCallRun:
 
     async def reregister_app(self, user: str) -> None:
         """Re-register an app over UDP."""
-        line = self.rng.choice(self.lines)
-        answer = await UacTransaction(
-            line, build_push_register(line, user, "UDP")
+        phone_socket = self.rng.choice(self.lines)
+        response = await UacTransaction(
+            phone_socket, build_push_register(phone_socket, user, "UDP")
         ).send_and_await_final()
-        if answer is None or answer.status != 200:
-            self.counters.failures.append(f"REGISTER {user}: {answer}")
+        if response is None or response.status != 200:
+            self.counters.failures.append(f"REGISTER {user}: {response}")
 
     async def call_users(self, users: list[str], seconds: float) -> Report:
         """Call each of the mobile app `users` once at the configured rate, while the load generator
@@ -148,25 +148,25 @@ class PushCallRun:
                 run_load_generator, self.server, *ORDINARY_CALL_OPTIONS, "-d", seconds, strict=False
             )
         )
-        calls, began = [], time.monotonic()
+        calls, started_at = [], time.monotonic()
         for number, user in enumerate(users):
-            await asyncio.sleep(began + number / self.args.rate - time.monotonic())
+            await asyncio.sleep(started_at + number / self.args.rate - time.monotonic())
             kind = "away" if is_app_switched_off(user) else "answer"
-            line = self.callers[number % SOCKETS_PER_ROLE]
-            call = OutgoingCall(line, user, kind, self.counters, self.rng)
+            phone_socket = self.callers[number % SOCKETS_PER_ROLE]
+            call = OutgoingCall(phone_socket, user, kind, self.counters, self.rng)
             calls.append(asyncio.create_task(call.run()))
-        under_way, then = sum(not call.done() for call in calls), memory_kb(self.server)
+        in_progress, memory_during = sum(not call.done() for call in calls), memory_kb(self.server)
         ordinary = await ordinary_calls
         await asyncio.gather(*calls)
-        spent = self.server.cpu_seconds_by_role()
+        cpu_by_role = self.server.cpu_seconds_by_role()
         return {
             "called": len(users),
-            "under_way": under_way,
+            "under_way": in_progress,
             "cpu_us": {
-                role: round((spent[role] - cpu[role]) / len(users) * 1e6)
+                role: round((cpu_by_role[role] - cpu[role]) / len(users) * 1e6)
                 for role in PUSH_PROCESS_ROLES
             },
-            "memory_kb": [memory, then, memory_kb(self.server)],
+            "memory_kb": [memory, memory_during, memory_kb(self.server)],
             "ordinary": {
                 name: ordinary[name]
                 for name in ("done", "setup_p50_ms", "setup_p99_ms", "resent", "gave_up", "refused")
@@ -191,9 +191,9 @@ def memory_kb(server: Sipherd) -> dict[str, int]:
 def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     compile_load_generator()
-    service, port = free_port(), free_port()
+    service_port, port = free_port(), free_port()
     streams = {"tcp": [f"127.0.0.1:{port}"]}
-    settings = SETTINGS.format(service)
+    settings = SETTINGS.format(service_port)
     suspended_apps = [f"asleep{number}" for number in range(args.phones)]
     with Sipherd(
         directory, capacity=2 * args.phones, settings=settings, stream_listen_addresses=streams
@@ -201,25 +201,25 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
         register_and_disconnect(server, port, suspended_apps)
         apps = PushCallRun(server, args)
         raise_open_file_limit()  # for the push service; the server keeps the shell's limit
-        report = asyncio.run(apps.run_phases(service, suspended_apps))
-        counted = server.statistics("sipherd:")
+        report = asyncio.run(apps.run_phases(service_port, suspended_apps))
+        statistics = server.statistics("sipherd:")
     asleep, ordinary = report["asleep"], report["asleep"]["ordinary"]
-    before, then, _ = asleep["memory_kb"]
+    before, during, _ = asleep["memory_kb"]
     return {
         "phones": args.phones,
         **report,
-        **{name: counted[f"sipherd:{name}"] for name in PUSH_COUNTER_NAMES},
+        **{name: statistics[f"sipherd:{name}"] for name in PUSH_COUNTER_NAMES},
         "most_pushes_under_way": apps.peak_pending_calls,
         "answered": apps.counters.answered,
         "switched_off": apps.counters.cancelled,
         "failures": apps.counters.failures[:20],
     }, not (
         apps.counters.failures
-        or counted["sipherd:pushes_refused"]
+        or statistics["sipherd:pushes_refused"]
         or ordinary["resent"] + ordinary["gave_up"] + ordinary["refused"]
         or ordinary["setup_p99_ms"] > MAX_CALL_SETUP_P99_MS
         or any(
-            then[role] - before[role] > MAX_MEMORY_KB_PER_CALL * asleep["under_way"]
+            during[role] - before[role] > MAX_MEMORY_KB_PER_CALL * asleep["under_way"]
             for role in PUSH_PROCESS_ROLES
         )
     )

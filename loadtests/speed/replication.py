@@ -56,15 +56,15 @@ def measure_user_replication_lag(phone: Phone, server: ServerAddress, user: str)
     """Return the seconds until `server` forwards a request to `user`, who has just registered at
     another node; -1 on timeout.
     """
-    began, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
-    called = f"OPTIONS sip:{user}@".encode()
-    while time.monotonic() - began < REPLICATION_TIMEOUT_S:
+    started_at, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
+    request_prefix = f"OPTIONS sip:{user}@".encode()
+    while time.monotonic() - started_at < REPLICATION_TIMEOUT_S:
         phone.send(phone.request("OPTIONS", uri), server)
-        until = time.monotonic() + POLL_INTERVAL_S
-        while (left := until - time.monotonic()) > 0:
-            ready, _, _ = select.select([phone.sock], [], [], left)
-            if ready and phone.sock.recv(65_535).startswith(called):
-                return time.monotonic() - began
+        deadline = time.monotonic() + POLL_INTERVAL_S
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            ready, _, _ = select.select([phone.sock], [], [], remaining_s)
+            if ready and phone.sock.recv(65_535).startswith(request_prefix):
+                return time.monotonic() - started_at
     return -1.0
 
 
@@ -75,19 +75,24 @@ def measure_replication_lag(
     run = f"{time.time_ns():x}"
     with Phone("probe", first) as phone:
         users = (f"lag{run}{number}" for number in range(count))
-        found = [
+        all_lags = [
             measure_user_replication_lag(phone, second, user)
             if phone.try_register(user, timeout=REPLICATION_TIMEOUT_S) == 200
             else -1.0
             for user in users
         ]
-    lags = sorted(lag * 1e3 for lag in found if lag >= 0)
+    lags = sorted(lag * 1e3 for lag in all_lags if lag >= 0)
     lost = count - len(lags)
 
-    def share(part: float) -> float | None:
-        return round(lags[min(len(lags) - 1, int(len(lags) * part))], 3) if lags else None
+    def quantile(fraction: float) -> float | None:
+        return round(lags[min(len(lags) - 1, int(len(lags) * fraction))], 3) if lags else None
 
-    return {"p50_ms": share(0.5), "p99_ms": share(0.99), "max_ms": share(1.0), "lost": lost}
+    return {
+        "p50_ms": quantile(0.5),
+        "p99_ms": quantile(0.99),
+        "max_ms": quantile(1.0),
+        "lost": lost,
+    }
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -111,11 +116,11 @@ def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
     """Return True if both nodes report that they are synced and have the same checksum over their
     replicated data.
     """
-    first_status, other = first.cluster_status(), second.cluster_status()
+    first_status, second_status = first.cluster_status(), second.cluster_status()
     return bool(
         first_status.get("synced")
-        and other.get("synced")
-        and first_status.get("digest") == other.get("digest")
+        and second_status.get("synced")
+        and first_status.get("digest") == second_status.get("digest")
     )
 
 
@@ -145,17 +150,17 @@ def measure_pair_cost(
     """Send REGISTER load to the first node, and return its result together with the CPU time that
     replication costs the second node.
     """
-    roles, before = first.cpu_seconds_by_role(), processes.tree_cpu_seconds(second.pid)
-    found = measure_refresh_cost(first, args)
+    roles, cpu_before = first.cpu_seconds_by_role(), processes.tree_cpu_seconds(second.pid)
+    result = measure_refresh_cost(first, args)
     wait_for_sync(first, second)
-    operations = found["done"] + args.users  # the generator fills the table first
-    spent = processes.tree_cpu_seconds(second.pid) - before
-    found["second_us"] = spent * 1e6 / operations
-    found["first_roles_us"] = {
-        role: round((used - roles.get(role, 0.0)) * 1e6 / operations, 2)
-        for role, used in first.cpu_seconds_by_role().items()
+    operations = result["done"] + args.users  # the generator fills the table first
+    second_cpu_s = processes.tree_cpu_seconds(second.pid) - cpu_before
+    result["second_us"] = second_cpu_s * 1e6 / operations
+    result["first_roles_us"] = {
+        role: round((cpu_s - roles.get(role, 0.0)) * 1e6 / operations, 2)
+        for role, cpu_s in first.cpu_seconds_by_role().items()
     }
-    return found
+    return result
 
 
 def compare_standalone_and_pair(
@@ -166,14 +171,14 @@ def compare_standalone_and_pair(
         (measure_refresh_cost(standalone, args), measure_pair_cost(first, second, args))
         for _ in range(args.rounds)
     ]
-    alone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)
+    standalone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)
     first_us = statistics.median(row[1]["server_cpu_us"] for row in rows)
     second_us = statistics.median(row[1]["second_us"] for row in rows)
     return {
-        "alone_us": round(alone_us, 2),
+        "alone_us": round(standalone_us, 2),
         "first_us": round(first_us, 2),
         "second_us": round(second_us, 2),
-        "first_to_alone": round(first_us / alone_us, 3),
+        "first_to_alone": round(first_us / standalone_us, 3),
         "second_to_first": round(second_us / first_us, 3),
         "alone_per_second": round(statistics.median(row[0]["per_second"] for row in rows)),
         "pair_per_second": round(statistics.median(row[1]["per_second"] for row in rows)),
@@ -206,11 +211,11 @@ def measure_lag_under_load(
         "-r",
         str(rate),
     ]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as load:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as generator:
         time.sleep(2)
-        found = measure_replication_lag((first.host, first.port), (second.host, second.port))
-        load.terminate()
-    return found
+        lags = measure_replication_lag((first.host, first.port), (second.host, second.port))
+        generator.terminate()
+    return lags
 
 
 # -- sync ------------------------------------------------------------------------------------------
@@ -232,29 +237,29 @@ def measure_full_sync(
     """
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
     run_load_generator(first, "fill", "-u", args.phones, "-w", 256)
-    quiet = measure_first_node_p99_latency(first, 5, args)
+    quiet_p99_ms = measure_first_node_p99_latency(first, 5, args)
     with start_background_load(first, 5, args) as process:
         time.sleep(1)
-        began = time.monotonic()
+        started_at = time.monotonic()
         second.ctl("clusterer_set_status", cluster_id=1, status=1)
         wait_until_all_replicated(first, second, args.phones)
-        busy_s = time.monotonic() - began
-        out, _ = process.communicate(timeout=60)
-    loaded = json.loads(out.splitlines()[-1])["p99_ms"]
+        busy_s = time.monotonic() - started_at
+        output, _ = process.communicate(timeout=60)
+    loaded_p99_ms = json.loads(output.splitlines()[-1])["p99_ms"]
     wait_for_sync(first, second)
     second.stop()
     for file in second.runtime_dir.iterdir():
         file.unlink()
     second.start()
-    began = time.monotonic()
+    started_at = time.monotonic()
     wait_until_all_replicated(first, second, args.phones)
-    idle_s = time.monotonic() - began
+    idle_s = time.monotonic() - started_at
     wait_for_sync(first, second)
     return {
         "sync_s": round(idle_s, 2),
         "sync_under_load_s": round(busy_s, 2),
-        "donor_p99_ms": [quiet, loaded],
-        "donor_p99_ratio": round(loaded / quiet, 2),
+        "donor_p99_ms": [quiet_p99_ms, loaded_p99_ms],
+        "donor_p99_ratio": round(loaded_p99_ms / quiet_p99_ms, 2),
     }
 
 
@@ -294,25 +299,31 @@ def main() -> int:
     parser.add_argument("--only", choices=("cost", "lag", "sync"), help="one part alone")
     args = parser.parse_args()
     parts = (args.only,) if args.only else ("cost", "lag", "sync")
-    found: MeasurementsByName = {}
+    results: MeasurementsByName = {}
     with tempfile.TemporaryDirectory(prefix="replication-") as directory:
         first, second = make_cluster_pair(Path(directory), args.phones + 2 * args.users)
         sipherd = Sipherd(Path(directory), capacity=2 * args.users)
         with sipherd, first, second:
             wait_for_sync(first, second)
             if "cost" in parts:
-                found |= compare_standalone_and_pair(sipherd, first, second, args)
+                results |= compare_standalone_and_pair(sipherd, first, second, args)
             if "lag" in parts:
-                rate = found.get("pair_per_second", 10_000) / 2
-                idle = measure_replication_lag((first.host, first.port), (second.host, second.port))
-                busy = measure_lag_under_load(first, second, rate, args.users)
-                found |= {f"idle_{name}": value for name, value in idle.items()}
-                found |= {f"busy_{name}": value for name, value in busy.items()}
+                rate = results.get("pair_per_second", 10_000) / 2
+                idle_lags = measure_replication_lag(
+                    (first.host, first.port), (second.host, second.port)
+                )
+                busy_lags = measure_lag_under_load(first, second, rate, args.users)
+                results |= {f"idle_{name}": value for name, value in idle_lags.items()}
+                results |= {f"busy_{name}": value for name, value in busy_lags.items()}
             if "sync" in parts:
-                found |= measure_full_sync(first, second, args)
-    missed = [name for name, bar in PASS_THRESHOLDS.items() if name in found and found[name] > bar]
-    lost = sum(found.get(f"{part}_lost", 0) for part in ("idle", "busy"))
-    print(json.dumps({**found, "bars": PASS_THRESHOLDS, "missed": missed, "lost": lost}))
+                results |= measure_full_sync(first, second, args)
+    missed = [
+        name
+        for name, threshold in PASS_THRESHOLDS.items()
+        if name in results and results[name] > threshold
+    ]
+    lost = sum(results.get(f"{part}_lost", 0) for part in ("idle", "busy"))
+    print(json.dumps({**results, "bars": PASS_THRESHOLDS, "missed": missed, "lost": lost}))
     return 1 if missed or lost else 0
 
 

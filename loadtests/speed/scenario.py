@@ -48,16 +48,22 @@ def run_scenario_servers(scenario: str, directory: Path) -> Iterator[list[Sipher
 
 def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.Popen[bytes]:
     """Start Locust with the simulated phones in a separate process."""
-    words = [
+    arguments = [
         *("-f", PROJECT_ROOT / "loadtests" / "locustfile.py", "--headless"),
         *("-u", args.users, "-r", max(1, args.users // 5), "-t", f"{args.seconds}s"),
         *("--host", f"sip://{nodes[0].host}:{nodes[0].port}", "--sip-domain", nodes[0].domain),
         *(("--picture", args.picture) if args.picture else ()),
     ]
     if len(nodes) > 1:
-        words += ["--sip-second", f"sip://{nodes[1].host}:{nodes[1].port}"]
+        arguments += ["--sip-second", f"sip://{nodes[1].host}:{nodes[1].port}"]
     return subprocess.Popen(
-        [sys.executable, "-m", "locust", *map(str, words), LOCUST_CLASS_BY_SCENARIO[args.scenario]],
+        [
+            sys.executable,
+            "-m",
+            "locust",
+            *map(str, arguments),
+            LOCUST_CLASS_BY_SCENARIO[args.scenario],
+        ],
         cwd=PROJECT_ROOT,
         env={**os.environ, "PYTHONPATH": str(PROJECT_ROOT)},
     )
@@ -71,7 +77,7 @@ def main() -> int:
     with (
         tempfile.TemporaryDirectory(prefix="scenario-") as directory,
         run_scenario_servers(args.scenario, Path(directory)) as nodes,
-        start_locust(args, nodes) as running,
+        start_locust(args, nodes) as locust,
     ):
         if len(nodes) > 1:
             time.sleep(args.seconds / 3)
@@ -80,7 +86,7 @@ def main() -> int:
             time.sleep(args.seconds / 3)
             nodes[0].start()
             print(f"{nodes[0].host} is back", file=sys.stderr, flush=True)
-        return 1 if running.wait() else 0
+        return 1 if locust.wait() else 0
 
 
 if __name__ == "__main__":

@@ -111,16 +111,16 @@ class Comparison:
     def _measure_cpu_cost(
         self, name: str, directory: Path, cleanup: ExitStack
     ) -> Future[ComparisonResult]:
-        row = ALL_CASES[name]
-        services = SharedServices(row, directory, cleanup)
+        case = ALL_CASES[name]
+        services = SharedServices(case, directory, cleanup)
         deployments = [
-            kind(row, services, directory / kind.title) for kind in self.deployment_classes
+            kind(case, services, directory / kind.title) for kind in self.deployment_classes
         ]
         for deployment in deployments:
             deployment.start(cleanup)
-        time.sleep(WAIT_AFTER_REGISTRATION_S if row.needs_registrations else 0)
-        max_ratio = 1.0 if self.args.opensips else row.max_cpu_ratio
-        return self._run_rounds(deployments, row.title, max_ratio, cleanup)
+        time.sleep(WAIT_AFTER_REGISTRATION_S if case.needs_registrations else 0)
+        max_ratio = 1.0 if self.args.opensips else case.max_cpu_ratio
+        return self._run_rounds(deployments, case.title, max_ratio, cleanup)
 
     def _measure_with_full_tables(
         self, directory: Path, cleanup: ExitStack
@@ -138,10 +138,15 @@ class Comparison:
         """Load the servers in alternating rounds, and return a future that completes when both have
         finished their cleanup after the load.
         """
-        ours, theirs = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
-        waits = [self.executor.submit(meter.add_cleanup_cpu_time) for meter in (ours, theirs)]
-        result = partial(compare_cpu_costs, ours, theirs, title, max_ratio)
-        return self.executor.submit(_finish_case, waits, result, cleanup.pop_all())
+        sipherd_meter, other_meter = run_alternating_rounds(
+            deployments, self.args.rounds, self.args.seconds
+        )
+        cleanups = [
+            self.executor.submit(meter.add_cleanup_cpu_time)
+            for meter in (sipherd_meter, other_meter)
+        ]
+        result = partial(compare_cpu_costs, sipherd_meter, other_meter, title, max_ratio)
+        return self.executor.submit(_finish_case, cleanups, result, cleanup.pop_all())
 
     def _measure_sustained_rate(
         self, name: str, directory: Path, cleanup: ExitStack
@@ -149,43 +154,43 @@ class Comparison:
         """Find each server's highest sustained rate. Only one server runs at a time, because
         another's cleanup after its load would slow it down.
         """
-        for earlier in self.result_futures.values():
-            earlier.exception()
-        row, args = MAX_RATE_SEARCH_CASES[name], self.args
-        services = SharedServices(row, directory, cleanup)
+        for future in self.result_futures.values():
+            future.exception()
+        case, args = MAX_RATE_SEARCH_CASES[name], self.args
+        services = SharedServices(case, directory, cleanup)
         starts = count(1)
 
         def start_server(kind: type[Deployment]) -> Deployment:
-            deployment = kind(row, services, directory / f"{kind.title}-{next(starts)}")
+            deployment = kind(case, services, directory / f"{kind.title}-{next(starts)}")
             deployment.start(cleanup)
             return deployment
 
-        highest = [
+        max_rates = [
             capacity.find_sustained_rate(partial(start_server, kind), args.seconds)
             for kind in self.deployment_classes
         ]
         servers = []
-        if not min(highest):
-            raise LoadFailed(f"a server sustained none of the rates that were tried: {highest}")
-        for kind, rate in zip(self.deployment_classes, highest, strict=True):
+        if not min(max_rates):
+            raise LoadFailed(f"a server sustained none of the rates that were tried: {max_rates}")
+        for kind, rate in zip(self.deployment_classes, max_rates, strict=True):
             deployment = start_server(kind)
             latency = capacity.measure_latency(
-                deployment, min(highest) // 2, args.rounds, 1.5 * args.seconds
+                deployment, min(max_rates) // 2, args.rounds, 1.5 * args.seconds
             )
             servers.append({"highest_rate": rate, **latency})
             deployment.stop()
-        is_met = highest[0] > highest[1] and servers[0]["p99_ms"] < servers[1]["p99_ms"]
-        return {"title": row.title, "met": is_met, "servers": servers}
+        is_met = max_rates[0] > max_rates[1] and servers[0]["p99_ms"] < servers[1]["p99_ms"]
+        return {"title": case.title, "met": is_met, "servers": servers}
 
 
 def _finish_case(
-    waits: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
+    cleanups: Sequence[Future[None]], result: Callable[[], ComparisonResult], cleanup: ExitStack
 ) -> ComparisonResult:
     """Wait until both compared servers have finished their cleanup after the load, stop the
     benchmark case's services, and return its result.
     """
     with cleanup:
-        for failure in [wait.exception() for wait in waits]:
+        for failure in [future.exception() for future in cleanups]:
             if failure is not None:
                 raise failure
     return result()
@@ -229,7 +234,7 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:
         OpenSipsDeployment.program = args.opensips
-        plain = {name for name, row in MINIMAL_CONFIG_CASES.items() if not row.setup_variant}
+        plain = {name for name, case in MINIMAL_CONFIG_CASES.items() if not case.setup_variant}
         names = [name for name in names if name.removesuffix("-rate") in plain]
         if not names:
             parser.error("--opensips needs --rows minimal")

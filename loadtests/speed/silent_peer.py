@@ -39,8 +39,8 @@ PASS_THRESHOLDS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "e
 
 def measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[float, float]:
     """Send REGISTERs at full speed; return the rate and the CPU microseconds per request."""
-    found = run_load_generator(node, "refresh", "-u", USER_COUNT, "-d", seconds, "-w", 64)
-    return found["per_second"], found["server_cpu_us"]
+    result = run_load_generator(node, "refresh", "-u", USER_COUNT, "-d", seconds, "-w", 64)
+    return result["per_second"], result["server_cpu_us"]
 
 
 def clusterer_memory_bytes(node: FaultInjectionNode) -> int:
@@ -72,28 +72,28 @@ def measure_peer_outage(
     links: LossyNodeLinks, nodes: list[FaultInjectionNode], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Measure the first node before, during and after the peer's outage."""
-    living, peer = nodes
-    run_load_generator(living, "fill", "-u", USER_COUNT, "-w", 64)
+    live_node, peer = nodes
+    run_load_generator(live_node, "fill", "-u", USER_COUNT, "-w", 64)
     wait_for_convergence(nodes)
-    measure_register_burst(living, 1.0)
-    before = [measure_register_burst(living, 2.0) for _ in range(5)]
+    measure_register_burst(live_node, 1.0)
+    before = [measure_register_burst(live_node, 2.0) for _ in range(5)]
     wait_for_convergence(nodes)
-    memory = [clusterer_memory_bytes(living)]
+    memory = [clusterer_memory_bytes(live_node)]
     take_peer_down(links, peer, args.how)
-    until = time.monotonic() + args.seconds
+    deadline = time.monotonic() + args.seconds
     samples = []
-    while time.monotonic() < until:
-        samples.append(measure_register_burst(living, 2.0))
-        run_load_generator(living, "refresh", "-u", USER_COUNT, "-d", 5, "-r", args.rate)
-        memory.append(clusterer_memory_bytes(living))
+    while time.monotonic() < deadline:
+        samples.append(measure_register_burst(live_node, 2.0))
+        run_load_generator(live_node, "refresh", "-u", USER_COUNT, "-d", 5, "-r", args.rate)
+        memory.append(clusterer_memory_bytes(live_node))
     restore_peer(links, peer, args.how)
     equal_s = wait_until_nodes_agree(nodes, time.monotonic())
-    memory.append(clusterer_memory_bytes(living))
-    after = [measure_register_burst(living, 2.0) for _ in range(3)]
+    memory.append(clusterer_memory_bytes(live_node))
+    after = [measure_register_burst(live_node, 2.0) for _ in range(3)]
 
-    def ratio(pairs: list[tuple[float, float]], which: int) -> float:
-        base = statistics.median(item[which] for item in before)
-        return round(statistics.median(item[which] for item in pairs) / base, 3)
+    def ratio(pairs: list[tuple[float, float]], index: int) -> float:
+        baseline = statistics.median(item[index] for item in before)
+        return round(statistics.median(item[index] for item in pairs) / baseline, 3)
 
     return {
         "how": args.how,
@@ -134,19 +134,19 @@ def main() -> int:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="silent-peer-") as directory:
         try:
-            found = run_benchmark(args, Path(directory))
+            results = run_benchmark(args, Path(directory))
         except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
             return EXIT_NOT_PERMITTED
-    print(json.dumps(found))
-    good = (
-        found["throughput"] >= PASS_THRESHOLDS["throughput"]
-        and found["cost"] <= PASS_THRESHOLDS["cost"]
-        and found["memory_mb"] <= PASS_THRESHOLDS["memory_mb"]
-        and found["equal_s"] is not None
-        and found["equal_s"] <= PASS_THRESHOLDS["equal_s"]
+    print(json.dumps(results))
+    passed = (
+        results["throughput"] >= PASS_THRESHOLDS["throughput"]
+        and results["cost"] <= PASS_THRESHOLDS["cost"]
+        and results["memory_mb"] <= PASS_THRESHOLDS["memory_mb"]
+        and results["equal_s"] is not None
+        and results["equal_s"] <= PASS_THRESHOLDS["equal_s"]
     )
-    return 0 if good else 1
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

@@ -158,8 +158,8 @@ class CallDriver:
                 copied = copied.replace(b"example.com>\r\n", b"example.com>;tag=b\r\n")
                 self.sock.send(b"SIP/2.0 200 OK\r\n%bContent-Length: 0\r\n\r\n" % copied)
             elif data.startswith(b"SIP/2.0 200 "):
-                number = int(re.findall(rb"Call-ID: (\d+)", data)[0])
-                open_calls.discard(number)
+                call_number = int(re.findall(rb"Call-ID: (\d+)", data)[0])
+                open_calls.discard(call_number)
             elif not data.startswith(b"SIP/2.0 100 "):
                 raise RuntimeError(f"unexpected message: {data!r}")
 
@@ -175,10 +175,10 @@ def measure_cpu_us_per_call(server: Server, operation: str, headers: list[str]) 
         driver = CallDriver(sock, server, operation != "plain")
         driver.place_calls(headers[:1])  # Kamailio's workers must not write the cache file at once
         driver.place_calls(headers[1:WARM_UP_CALLS])
-        before = cpu_seconds(server)
+        cpu_before = cpu_seconds(server)
         driver.place_calls(headers[WARM_UP_CALLS:])
         time.sleep(TRANSACTION_CLEANUP_WAIT_S)
-        return (cpu_seconds(server) - before) / (len(headers) - WARM_UP_CALLS) * 1e6
+        return (cpu_seconds(server) - cpu_before) / (len(headers) - WARM_UP_CALLS) * 1e6
 
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:

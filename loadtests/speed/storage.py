@@ -42,21 +42,21 @@ MIN_GROUP_COMMIT_SPEEDUP, MAX_STARTUP_LOAD_TIME_S = 8.0, 3.0
 def measure_single_commit_rate(url: str, seconds: float) -> float:
     """Return the rate of single-row transactions on one connection."""
     engine = make_engine(make_url(url))
-    done, ends = 0, time.monotonic() + seconds
+    commit_count, deadline = 0, time.monotonic() + seconds
     statement = text("UPDATE location SET cseq = :cseq WHERE contact_id = 1")
     with engine.connect() as connection:
         connection.execute(
             text("INSERT INTO location (contact_id, contact, expires) VALUES (1, 'sip:x@y', 1)")
         )
         connection.commit()
-        while time.monotonic() < ends:
-            connection.execute(statement, {"cseq": done})
+        while time.monotonic() < deadline:
+            connection.execute(statement, {"cseq": commit_count})
             connection.commit()
-            done += 1
+            commit_count += 1
         connection.execute(text("DELETE FROM location WHERE contact_id = 1"))
         connection.commit()
     engine.dispose()
-    return done / seconds
+    return commit_count / seconds
 
 
 def run_register_load(
@@ -66,7 +66,7 @@ def run_register_load(
     generator's result.
     """
     assert node.process is not None
-    words = [
+    command = [
         compile_load_generator(),
         "refresh",
         "-t",
@@ -74,9 +74,20 @@ def run_register_load(
         "-D",
         "example.com",
     ]
-    words += ["-p", node.process.pid, "-u", phones, "-d", seconds, "-w", window, "-f", free_port()]
-    done = subprocess.run([str(word) for word in words], capture_output=True, check=False)
-    return dict(json.loads(done.stdout))
+    command += [
+        "-p",
+        node.process.pid,
+        "-u",
+        phones,
+        "-d",
+        seconds,
+        "-w",
+        window,
+        "-f",
+        free_port(),
+    ]
+    process = subprocess.run([str(word) for word in command], capture_output=True, check=False)
+    return dict(json.loads(process.stdout))
 
 
 def measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
@@ -85,42 +96,42 @@ def measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.N
     """
     url = server.url("load")
     create_tables(url)
-    single = measure_single_commit_rate(url, 3.0)
+    single_rate = measure_single_commit_rate(url, 3.0)
     node = create_write_through_node(directory, url, args.phones)
     try:
         node.start()
         assert server.process is not None
         pids = {"storage process": node.storage_pid(), "MariaDB": server.process.pid}
-        before = {name: tree_cpu_seconds(pid) for name, pid in pids.items()}
+        cpu_before = {name: tree_cpu_seconds(pid) for name, pid in pids.items()}
         result = run_register_load(node, args.phones, args.window, args.seconds)
-        spent = {name: tree_cpu_seconds(pid) - before[name] for name, pid in pids.items()}
+        cpu_used = {name: tree_cpu_seconds(pid) - cpu_before[name] for name, pid in pids.items()}
         rate = float(result["per_second"])
-        again = measure_single_commit_rate(url, 3.0)
+        single_rate_after = measure_single_commit_rate(url, 3.0)
         rows = node.read_statistic("storage:rows_written") / max(
             1, node.read_statistic("storage:transactions")
         )
     finally:
         node.cleanup()
-    best_rate, bar = max(single, again), args.bar or MIN_GROUP_COMMIT_SPEEDUP
-    print(f"single-row commits/s   {single:8.0f} before, {again:.0f} after")
+    best_rate, threshold = max(single_rate, single_rate_after), args.bar or MIN_GROUP_COMMIT_SPEEDUP
+    print(f"single-row commits/s   {single_rate:8.0f} before, {single_rate_after:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
     print(f"processor time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")
-    for name, seconds in spent.items():  # includes the initial registration of all phones
-        item = seconds * 1e6 / (result["done"] + args.phones)
-        print(f"processor time, {name:15} {item:5.1f} us per REGISTER")
+    for name, seconds in cpu_used.items():  # includes the initial registration of all phones
+        us_per_register = seconds * 1e6 / (result["done"] + args.phones)
+        print(f"processor time, {name:15} {us_per_register:5.1f} us per REGISTER")
     print(f"rows per transaction   {rows:8.1f}")
-    print(f"ratio                  {rate / best_rate:8.2f}   (bar {bar})")
-    return rate >= bar * best_rate
+    print(f"ratio                  {rate / best_rate:8.2f}   (bar {threshold})")
+    return rate >= threshold * best_rate
 
 
 def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Time the loading of all rows at startup; return True if the target is met."""
     url = server.url("load")
     create_tables(url)
-    phones, far = args.phones, int(time.time()) + 86_400
+    phones, expires_at = args.phones, int(time.time()) + 86_400
     columns = "contact_id, username, domain, contact, expires, callid, last_modified, kv_store"
     rows = (
-        f"({number}, 'u{number}', 'example.com', 'sip:u{number}@192.0.2.1:5060', {far}, "
+        f"({number}, 'u{number}', 'example.com', 'sip:u{number}@192.0.2.1:5060', {expires_at}, "
         f"'call-{number}@192.0.2.1', NOW(), '{{\"_v\":\"{number:016x}\"}}')"
         for number in range(1, phones + 1)
     )
@@ -129,19 +140,19 @@ def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.N
     node = create_write_through_node(directory, url, phones)
     try:
         node.start()
-        began = time.monotonic()
+        started_at = time.monotonic()
         wait_for(lambda: node.ctl("db_status")["loaded"], 120)
-        wall = time.monotonic() - began
+        elapsed_s = time.monotonic() - started_at
         pid = node.storage_pid()
         cpu = tree_cpu_seconds(pid)
         missing = [n for n in (1, phones // 2, phones) if not node.is_registered(f"u{n}")]
     finally:
         node.cleanup()
-    bar = args.bar or MAX_STARTUP_LOAD_TIME_S
+    threshold = args.bar or MAX_STARTUP_LOAD_TIME_S
     print(f"rows                   {phones:8d}{'  MISSING ' + str(missing) if missing else ''}")
-    print(f"seconds until loaded   {wall:8.2f}   (bar {bar})")
+    print(f"seconds until loaded   {elapsed_s:8.2f}   (bar {threshold})")
     print(f"processor seconds      {cpu:8.2f}")
-    return wall <= bar and not missing
+    return elapsed_s <= threshold and not missing
 
 
 def create_write_through_node(directory: Path, url: str, phones: int) -> StorageNode:

@@ -19,14 +19,14 @@ from loadtests.databases.empty_databases import empty_databases
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
 
-def time_db_command(config: Path, *words: str) -> tuple[Report, str]:
+def time_db_command(config: Path, *arguments: str) -> tuple[Report, str]:
     """Run a `sipherd db` command; return its elapsed and CPU time, and its output. The database
     server's CPU time is not included.
     """
-    before, started = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
-    command = [sys.executable, "-m", "workers", "db", *words, "-c", str(config)]
+    before, started_at = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
+    command = [sys.executable, "-m", "workers", "db", *arguments, "-c", str(config)]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    elapsed, after = time.monotonic() - started, resource.getrusage(resource.RUSAGE_CHILDREN)
+    elapsed, after = time.monotonic() - started_at, resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     return {"elapsed_s": round(elapsed, 1), "cpu_s": round(cpu, 1)}, output
 
@@ -37,8 +37,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     config, file, is_unchanged = directory / "sipherd.toml", directory / "users.csv", True
     for kind in args.databases.split(","):
         times = report[kind] = {}
-        with empty_databases(kind, directory) as create:
-            url = create("users")
+        with empty_databases(kind, directory) as create_database:
+            url = create_database("users")
             config.write_text(f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{url}"]\n')
             for step in ("add", "change"):
                 rows = (f"user{n},example.com,{step}-{n}\n" for n in range(args.users))

@@ -29,20 +29,22 @@ from loadtests.results.command import build_option_parser, run_and_report
 
 
 def measure_cost_pairs(
-    row: BenchmarkCase, other_root: Path, directory: Path, pairs: int, seconds: float
+    case: BenchmarkCase, other_root: Path, directory: Path, pairs: int, seconds: float
 ) -> list[tuple[float, float]]:
-    """Start two versions of sipherd and load them alternately with the benchmark case `row`.
+    """Start two versions of sipherd and load them alternately with the benchmark case `case`.
 
     `other_root` is the source directory of the other version. Return the CPU time per operation for
     each pair of runs, as (this version, other version).
     """
     directory.mkdir()
     with ExitStack() as cleanup:
-        services = SharedServices(row, directory, cleanup)
-        ours, theirs = (SipherdDeployment(row, services, directory / item) for item in ("a", "b"))
-        theirs.source_root = other_root
+        services = SharedServices(case, directory, cleanup)
+        current, other = (
+            SipherdDeployment(case, services, directory / item) for item in ("a", "b")
+        )
+        other.source_root = other_root
         meters = []
-        for deployment in (ours, theirs):
+        for deployment in (current, other):
             deployment.start(cleanup)
             meters.append(CpuCostMeter(deployment))
             meters[-1].run_round(1.0)
@@ -54,11 +56,11 @@ def measure_cost_pairs(
 
 def summarize_cost_pairs(costs: list[tuple[float, float]]) -> dict[str, Any]:
     """Return the median costs, their median ratio and its 95 % confidence interval."""
-    ratios = sorted(ours / other for ours, other in costs)
-    middle, reach = len(ratios) / 2, 0.98 * sqrt(len(ratios))
-    low, high = max(int(middle - reach), 0), min(int(middle + reach), len(ratios) - 1)
+    ratios = sorted(current / other for current, other in costs)
+    middle, half_width = len(ratios) / 2, 0.98 * sqrt(len(ratios))
+    low, high = max(int(middle - half_width), 0), min(int(middle + half_width), len(ratios) - 1)
     return {
-        "us": round(median(ours for ours, _ in costs), 1),
+        "us": round(median(current for current, _ in costs), 1),
         "other_us": round(median(other for _, other in costs), 1),
         "ratio": round(median(ratios), 3),
         "between": [round(ratios[low], 3), round(ratios[high], 3)],
@@ -70,11 +72,11 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     if not enter_private_network():
         raise NamespacesNotPermitted("this test needs permission to create a network namespace")
     costs: dict[str, list[tuple[float, float]]] = {name: [] for name in args.rows.split(",")}
-    other, count = args.directory.resolve(), args.pairs // args.starts
+    other_root, count = args.directory.resolve(), args.pairs // args.starts
     for start in range(1, args.starts + 1):
         for name, all_pairs in costs.items():
             path = directory / f"{name}-{start}"
-            pairs = measure_cost_pairs(ALL_CASES[name], other, path, count, args.seconds)
+            pairs = measure_cost_pairs(ALL_CASES[name], other_root, path, count, args.seconds)
             all_pairs.extend(pairs)
             print(f"start {start}, {name}: {summarize_cost_pairs(pairs)}", file=sys.stderr)
     report = {mode: summarize_cost_pairs(pairs) for mode, pairs in costs.items()}

@@ -76,9 +76,11 @@ class AgentNetwork:
     def run_until(self, is_done: Callable[[], bool]) -> None:
         """Exchange messages until a condition holds, which is checked twice a second."""
         while not is_done():
-            until = time.monotonic() + 0.5
-            while (now := time.monotonic()) < until:
-                ready = self._selector.select(min(self.scheduler.next_due_time, until) - now)
+            next_check_at = time.monotonic() + 0.5
+            while (now := time.monotonic()) < next_check_at:
+                ready = self._selector.select(
+                    min(self.scheduler.next_due_time, next_check_at) - now
+                )
                 self.scheduler.run_until(time.monotonic())
                 for key, _ in ready:
                     self._receive(key.data)
@@ -124,9 +126,11 @@ def find_leftover_call_state(pair: ProviderPair) -> Iterator[str]:
         for dialog in node.ctl("dlg_list")["Dialogs"]:
             if dialog["state"] < 5:
                 yield f"stuck dialog: {dialog['callid']} on node {node.node_number}"
-        counts = {item["name"]: item["calls"] for item in node.ctl("gateway_list")["Gateways"]}
-        for item in node.ctl("profile_get_values", profile="caller"):
-            counts[item["value"]] = item["count"]
+        counts = {
+            gateway["name"]: gateway["calls"] for gateway in node.ctl("gateway_list")["Gateways"]
+        }
+        for gateway in node.ctl("profile_get_values", profile="caller"):
+            counts[gateway["value"]] = gateway["count"]
         for name, calls in counts.items():
             if calls:
                 yield f"stuck count: {calls} for {name} on node {node.node_number}"
@@ -136,15 +140,17 @@ def audit_calls(network: AgentNetwork, pair: ProviderPair) -> audit.AuditResult:
     """Compare the calls that the user agents observed with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
-        times = [at for at, _ in network.message_log_by_call[call]]
+        times = [timestamp for timestamp, _ in network.message_log_by_call[call]]
         return any(
-            abs(at - cut) <= MAX_REPLICATION_LAG_S
+            abs(timestamp - cut) <= MAX_REPLICATION_LAG_S
             for cut in pair.replication_cut_times
-            for at in times
+            for timestamp in times
         )
 
     def was_in_split_brain(call: Call) -> bool:
-        last_at = max((at for at, _ in network.message_log_by_call[call]), default=call.began_at)
+        last_at = max(
+            (timestamp for timestamp, _ in network.message_log_by_call[call]), default=call.began_at
+        )
         return any(
             call.began_at <= end and start <= last_at for start, end in pair.split_brain_periods
         )
@@ -167,12 +173,12 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
 
 def place_calls(network: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
     """Place calls for as long as the faults last, and wait until all have ended and have CDRs."""
-    pauses = random.Random(args.seed)
+    rng = random.Random(args.seed)
 
     def place_call() -> None:
         if not faults.done():
             network.traffic.start_call()
-            network.scheduler.call_later(pauses.expovariate(args.rate), place_call)
+            network.scheduler.call_later(rng.expovariate(args.rate), place_call)
 
     def is_finished() -> bool:
         if not all(call.has_ended for call in network.traffic.calls.values()):
@@ -194,15 +200,15 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
         NamespaceNetwork() as network,
         closing(ProviderPair(network, directory, args.keepalived)) as pair,
         network.in_namespace(PHONES_NAMESPACE),
-        closing(AgentNetwork(args.seed)) as board,
+        closing(AgentNetwork(args.seed)) as agent_network,
     ):
         with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
             users = int(PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
-            started = thread.submit(pair.start, users)
-            board.run_until(started.done)
-        started.result()
-        place_calls(board, pair, args)
-        verdict = audit_calls(board, pair)
+            start_future = thread.submit(pair.start, users)
+            agent_network.run_until(start_future.done)
+        start_future.result()
+        place_calls(agent_network, pair, args)
+        verdict = audit_calls(agent_network, pair)
         problems = [*map(str, verdict.violations), *find_leftover_call_state(pair)]
         problems += [
             f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()
@@ -210,13 +216,16 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
     for node in pair.nodes if problems else ():
         print(f"The log of node {node.node_number}:\n{node.log}", file=sys.stderr)
     for violation in verdict.violations[:MAX_PRINTED_CALL_TRACES]:
-        messages = board.message_log_by_call[
+        messages = agent_network.message_log_by_call[
             violation.call and (violation.call.transferred_call or violation.call)
         ]
         print(
-            violation, *(f"  {at:.3f} {text}" for at, text in messages), sep="\n", file=sys.stderr
+            violation,
+            *(f"  {timestamp:.3f} {text}" for timestamp, text in messages),
+            sep="\n",
+            file=sys.stderr,
         )
-    calls = board.traffic.calls.values()
+    calls = agent_network.traffic.calls.values()
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),

@@ -113,8 +113,8 @@ class Agent:
             self._on_response(message)
         elif message.method == "ACK":
             self._on_ack(message)
-        elif known := self._server_transactions.get((message.branch, message.method)):
-            self._transmit(known.message)
+        elif existing := self._server_transactions.get((message.branch, message.method)):
+            self._transmit(existing.message)
         else:
             server = self._server_transactions[message.branch, message.method] = Transaction(
                 message
@@ -182,10 +182,10 @@ class Agent:
                 and challenge_count < MAX_DIGEST_CHALLENGES
                 and credentials.store_challenge(response)
             ):
-                proof = credentials.authorization_header(
+                auth_header = credentials.authorization_header(
                     method, leg.remote_target, self._new_token()
                 )
-                self.request(leg, method, on_response, headers, proof, challenge_count + 1)
+                self.request(leg, method, on_response, headers, auth_header, challenge_count + 1)
             else:
                 on_response(status, response)
 
@@ -218,9 +218,14 @@ class Agent:
     def _start_client_transaction(self, transaction: Transaction) -> None:
         request = transaction.request
         self._client_transactions[request.branch, request.method] = transaction
-        longest = TRANSACTION_TIMEOUT_S if request.method == "INVITE" else T2
+        max_interval_s = TRANSACTION_TIMEOUT_S if request.method == "INVITE" else T2
         self._send_reliably(
-            transaction, request.data, longest, transaction.on_response, TIMEOUT_PSEUDO_STATUS, None
+            transaction,
+            request.data,
+            max_interval_s,
+            transaction.on_response,
+            TIMEOUT_PSEUDO_STATUS,
+            None,
         )
 
     def _send_reliably(
@@ -337,13 +342,13 @@ class Agent:
         elif request.method == "INVITE":
             self._on_invite(transaction)
         else:  # a gateway's health check or registration
-            granted = f"Contact: {request.get('contact')}\r\nExpires: 600\r\n"
-            self._respond(transaction, 200, granted * (request.method == "REGISTER"))
+            register_headers = f"Contact: {request.get('contact')}\r\nExpires: 600\r\n"
+            self._respond(transaction, 200, register_headers * (request.method == "REGISTER"))
 
     def _on_invite(self, transaction: Transaction) -> None:
         request = transaction.request
-        first = self._invite_transactions.setdefault(_invite_key(request), transaction)
-        if first is not transaction and first.status < 300:
+        original = self._invite_transactions.setdefault(_invite_key(request), transaction)
+        if original is not transaction and original.status < 300:
             self._respond(transaction, 482)  # a merged request (RFC 3261 §8.2.2.2)
             return
         self._invite_transactions[_invite_key(request)] = transaction

@@ -70,32 +70,34 @@ def audit_traffic(
             Such a call may fail, but it must have one CDR. Its duration may start at a
             retransmitted 2xx.
     """
-    written, cdrs = read_cdrs(cdr_files), defaultdict(list)
-    merged = {call_key_of_cdr(cdr): cdr for cdr in sorted(written, key=cdr_precedence)}
+    all_cdrs, cdrs = read_cdrs(cdr_files), defaultdict(list)
+    merged = {call_key_of_cdr(cdr): cdr for cdr in sorted(all_cdrs, key=cdr_precedence)}
     for cdr in merged.values():
         cdrs[traffic.find_call_by_dialled_uri(cdr["callee"])].append(cdr)
-    violations, excused = [], 0
+    violations, permitted_failures = [], 0
     for call in traffic.calls.values():
-        first = call.transferred_call or call
+        original_call = call.transferred_call or call
         has_failed = any(
             any(find_call_violations(x))
-            for x in (first, first.transfer_target_call)
+            for x in (original_call, original_call.transfer_target_call)
             if x is not None
         )
         call_faults = [*find_call_violations(call)]
-        cdr_faults = [*find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(first))]
-        found = call_faults + cdr_faults
-        if found and was_unreplicated(first):
-            found, excused = [], excused + 1
-        elif call_faults and was_in_split_brain(first):
-            found, excused = cdr_faults, excused + 1
-        violations += [Violation(text, call) for text in found]
-    return AuditResult(violations, excused, len(written) - len(merged))
+        cdr_faults = [
+            *find_cdr_violations(call, cdrs[call], has_failed, was_in_split_brain(original_call))
+        ]
+        faults = call_faults + cdr_faults
+        if faults and was_unreplicated(original_call):
+            faults, permitted_failures = [], permitted_failures + 1
+        elif call_faults and was_in_split_brain(original_call):
+            faults, permitted_failures = cdr_faults, permitted_failures + 1
+        violations += [Violation(text, call) for text in faults]
+    return AuditResult(violations, permitted_failures, len(all_cdrs) - len(merged))
 
 
 def find_call_violations(call: Call) -> Iterator[str]:
     """Yield the ways in which a call did not go as planned for its parties."""
-    yield from (f"failed: {complaint}" for complaint in call.problems)
+    yield from (f"failed: {problem}" for problem in call.problems)
     if call.problems or (call.transferred_call is not None and call.transferred_call.problems):
         return
     kind, answered = CALL_KINDS[call.kind], call.answered_legs
@@ -112,7 +114,7 @@ def find_call_violations(call: Call) -> Iterator[str]:
 
 
 def _find_teardown_violations(call: Call, callee: Leg) -> Iterator[str]:
-    first = call.transferred_call or call
+    original_call = call.transferred_call or call
     for name, leg in (("caller", call.caller), ("callee", callee)):
         if leg is None:
             continue
@@ -123,7 +125,7 @@ def _find_teardown_violations(call: Call, callee: Leg) -> Iterator[str]:
             yield f"failed: the {name} never got an ACK"
         elif leg.end_cause == "own BYE" and leg.bye_status != 200:
             yield f"failed: the BYE of the {name} got {leg.bye_status}"
-        elif not is_transferor and not 0 < first.hung_up_at <= leg.ended_at:
+        elif not is_transferor and not 0 < original_call.hung_up_at <= leg.ended_at:
             yield f"failed: the {name} was cut off"
     if (
         call.transfer_target_call is not None
@@ -142,13 +144,13 @@ def _find_ringing_violations(call: Call) -> Iterator[str]:
         ):
             yield f"left ringing: {leg.agent.role}"
     if call.kind == "unanswered" and len(call.callees) > 1:
-        rang_s = call.callees[-1].started_at - call.callees[0].started_at
+        ringing_s = call.callees[-1].started_at - call.callees[0].started_at
         if (
             not RING_TIMEOUT_S - MAX_FAILOVER_DELAY_S
-            <= rang_s
+            <= ringing_s
             <= RING_TIMEOUT_S + MAX_FAILOVER_DELAY_S / 2
         ):
-            yield f"ring timeout wrong: voicemail was called after {rang_s:.0f} s"
+            yield f"ring timeout wrong: voicemail was called after {ringing_s:.0f} s"
 
 
 def find_cdr_violations(
@@ -174,19 +176,25 @@ def find_cdr_violations(
 
 
 def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:
-    first = call.transferred_call or call
-    legs = [first.caller, *(first.transfer_target_call or first).answered_legs]
+    original_call = call.transferred_call or call
+    legs = [
+        original_call.caller,
+        *(original_call.transfer_target_call or original_call).answered_legs,
+    ]
     last_at = max(max(leg.ended_at, leg.bye_completed_at) for leg in legs if leg is not None)
     confirmed_at = callee.acked_at if call.caller is None else call.caller.final_response_at
     if is_split:  # the node that writes the CDR may have seen only a retransmission
         confirmed_at = max(confirmed_at, callee.last_acked_at)
-    shortest, longest = first.hung_up_at - confirmed_at, last_at - callee.final_response_at
+    min_duration_s, max_duration_s = (
+        original_call.hung_up_at - confirmed_at,
+        last_at - callee.final_response_at,
+    )
     if (
-        not shortest - CDR_DURATION_TOLERANCE_S
+        not min_duration_s - CDR_DURATION_TOLERANCE_S
         <= cdr["duration"]
-        <= longest + CDR_DURATION_TOLERANCE_S
+        <= max_duration_s + CDR_DURATION_TOLERANCE_S
     ):
-        expected = f"{shortest:.1f} to {longest:.1f} s"
+        expected = f"{min_duration_s:.1f} to {max_duration_s:.1f} s"
         yield f"duration wrong: {expected}, but it says {_summarize_cdr(cdr)}"
     role = callee.agent.role
     if cdr["gateways"].rpartition(" ")[2] != ("" if role == "phone" else role):

@@ -83,8 +83,8 @@ class ProviderNode(Sipherd):
     @property
     def has_virtual_ip(self) -> bool:
         """True if the virtual IP is on this node's interface."""
-        words = self.network.command_in_namespace(self.node_number, ["ip", "-o", "address"])
-        return f" {VIRTUAL_IP}/".encode() in subprocess.check_output(words)
+        command = self.network.command_in_namespace(self.node_number, ["ip", "-o", "address"])
+        return f" {VIRTUAL_IP}/".encode() in subprocess.check_output(command)
 
     def set_virtual_ip(self, is_present: bool) -> None:
         """Add or remove the virtual IP."""
@@ -96,8 +96,8 @@ class ProviderNode(Sipherd):
 
     def announce_virtual_ip(self) -> None:
         """Make the router send the virtual IP's traffic here, as a gratuitous ARP does."""
-        words = ["cat", "/sys/class/net/eth0/address"]
-        mac = subprocess.check_output(self.network.command_in_namespace(self.node_number, words))
+        command = ["cat", "/sys/class/net/eth0/address"]
+        mac = subprocess.check_output(self.network.command_in_namespace(self.node_number, command))
         self.network.run_ip_command(
             PHONES_NAMESPACE,
             "neigh",
@@ -127,11 +127,11 @@ class ProviderNode(Sipherd):
             ).read_text(),
         }
         for name, text in texts.items():
-            local = text.replace("/run/sipherd-health", f"{directory}/health")
+            local_text = text.replace("/run/sipherd-health", f"{directory}/health")
             program = f"{sys.executable} -m workers"
-            (directory / name).write_text(local.replace("/opt/sipherd/bin/sipherd", program))
-        for stale in (*directory.glob("*.pid"), directory / "health"):
-            stale.unlink(missing_ok=True)
+            (directory / name).write_text(local_text.replace("/opt/sipherd/bin/sipherd", program))
+        for stale_file in (*directory.glob("*.pid"), directory / "health"):
+            stale_file.unlink(missing_ok=True)
         commands = (
             ["sh", f"{directory}/tell-keepalived", "-c", str(self.config_path)],
             [
@@ -141,8 +141,8 @@ class ProviderNode(Sipherd):
             ],
         )
         with (directory / "keepalived.log").open("ab") as log:
-            for words in commands:
-                command = self.network.command_in_namespace(self.node_number, words)
+            for argv in commands:
+                command = self.network.command_in_namespace(self.node_number, argv)
                 self._keepalived_processes.append(
                     subprocess.Popen(command, cwd=self.root, stdout=log, stderr=log)
                 )
@@ -153,10 +153,10 @@ class ProviderNode(Sipherd):
             self._keepalived_processes[-1].terminate()
             self._keepalived_processes[-1].wait(WAIT_TIMEOUT_S)
         while self._keepalived_processes:
-            helper = self._keepalived_processes.pop()
-            if helper.poll() is None:
-                processes.kill_tree(helper.pid)
-                helper.wait()
+            process = self._keepalived_processes.pop()
+            if process.poll() is None:
+                processes.kill_tree(process.pid)
+                process.wait()
 
 
 class ProviderPair:
@@ -214,8 +214,8 @@ class ProviderPair:
             node.start_keepalived()
 
     def _move_virtual_ip_to(self, node: ProviderNode) -> None:
-        for item in sorted(self.nodes, key=lambda item: item is node):
-            item.set_virtual_ip(item is node)
+        for member in sorted(self.nodes, key=lambda member: member is node):
+            member.set_virtual_ip(member is node)
         node.announce_virtual_ip()
 
     def _simulate_keepalived_failover(self, holder: ProviderNode, delay_s: float = 0.0) -> None:
@@ -289,8 +289,8 @@ class ProviderPair:
         """Cause a split brain: cut the link between the nodes while the router sends traffic to
         each in turn.
         """
-        began_at = time.monotonic()
-        self.replication_cut_times.append(began_at)
+        started_at = time.monotonic()
+        self.replication_cut_times.append(started_at)
         for node in self.nodes:
             node.configure_bridge_port("type", "bridge_slave", "isolated", "on")
         for node in (self.standby, self.active, self.standby):
@@ -302,7 +302,7 @@ class ProviderPair:
             node.configure_bridge_port("type", "bridge_slave", "isolated", "off")
         self._simulate_keepalived_failover(self.active, 0.3)
         self.wait_until_stable()
-        self.split_brain_periods.append((began_at, time.monotonic()))
+        self.split_brain_periods.append((started_at, time.monotonic()))
 
     def inject_unwritable_cdr_file(self, seconds: float) -> None:
         """Make the active node's CDR file unwritable. keepalived must move the virtual IP."""

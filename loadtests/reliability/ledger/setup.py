@@ -26,8 +26,8 @@ def _read_tutorial(language: str) -> list[str]:
 
 def _apply_regex_replacements(text: str, *changes: tuple[str, str]) -> str:
     for pattern, replacement in changes:
-        text, found = re.subn(pattern, replacement, text)
-        assert found, f"docs/provider.md no longer has {pattern!r}"
+        text, count = re.subn(pattern, replacement, text)
+        assert count, f"docs/provider.md no longer has {pattern!r}"
     return text
 
 

@@ -87,10 +87,10 @@ class Call:
     def has_ended(self) -> bool:
         """True once all legs of the call have ended and no BYE is still awaiting its response."""
         legs = [*self.callees, *filter(None, [self.caller])]
-        has_begun = (
+        has_started = (
             self.caller is not None or self.transferred_call is not None or bool(self.problems)
         )
-        return has_begun and all(
+        return has_started and all(
             leg.ended_at and (leg.bye_completed_at or leg.end_cause != "own BYE") for leg in legs
         )
 
@@ -109,8 +109,8 @@ class Traffic:
         self.on_new_agent: Callable[[Agent], object] = lambda _: None
         self._last_phone_number_suffix = 0
         self.gateways = {
-            role: self._add_agent(role, f"+498900{at}", (host, 5060))
-            for at, (role, host) in enumerate(GATEWAY_IP_BY_ROLE.items())
+            role: self._add_agent(role, f"+498900{index}", (host, 5060))
+            for index, (role, host) in enumerate(GATEWAY_IP_BY_ROLE.items())
         }
         self.gateways["north"].challenges_calls = True
 
@@ -162,9 +162,9 @@ class Traffic:
         return f"{prefix}{self._last_phone_number_suffix:05}"
 
     def _plan_call(self, kind: str, hides_topology: bool) -> Call:
-        number, between = self._new_phone_number(CALL_KINDS[kind].prefix), self._random.uniform
+        number, uniform = self._new_phone_number(CALL_KINDS[kind].prefix), self._random.uniform
         call = Call(
-            kind, number, hides_topology, between(0.3, 6), between(1, 14), self.scheduler.now
+            kind, number, hides_topology, uniform(0.3, 6), uniform(1, 14), self.scheduler.now
         )
         self.calls[number] = call
         return call
@@ -280,17 +280,17 @@ class Traffic:
     # -- The callee --------------------------------------------------------------------------------
 
     def _on_incoming_call(self, leg: Leg, invite: Packet) -> None:
-        agent, later = leg.agent, self.scheduler.call_later
+        agent, call_later = leg.agent, self.scheduler.call_later
         call = self.find_call_by_dialled_uri(invite.get("to"))
         if call is None:
             agent.send_final_response(leg, 404)
             return
         call.callees.append(leg)
         if agent.role == "box":
-            later(0.2, agent.send_final_response, leg, 200)
+            call_later(0.2, agent.send_final_response, leg, 200)
         elif agent.role == "north" and call.kind == "overflow":
-            later(call.ring_s / 4, agent.send_final_response, leg, 503)
+            call_later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
-            later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
+            call_later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
             if status := CALL_KINDS[call.kind].callee_response_status:
-                later(call.ring_s, agent.send_final_response, leg, status)
+                call_later(call.ring_s, agent.send_final_response, leg, status)
