@@ -281,10 +281,8 @@ class OutgoingCall:
         )
         self.credentials = credentials or Credentials("caller", "")
         self.call_id = f"{kind}-{next(_unique_id_counter)}@{phone_socket.address}"
-        uri, from_header = (
-            f"sip:{user}@{domain}",
-            f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_id_counter)}",
-        )
+        uri = f"sip:{user}@{domain}"
+        from_header = f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_id_counter)}"
         self.dialog = Dialog(self.call_id, from_header, f"<{uri}>", uri)
         self.is_in_setup = self.has_ended = False
         self.remote_hang_up_event = asyncio.Event()  # by the remote party

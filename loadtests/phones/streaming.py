@@ -193,17 +193,13 @@ def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str,
     register_all_phones(phones)
     if operation_name == "return":  # obtain the session tickets first
         resume_tls_sessions(phones)
-    operation_count, cpu_before, started_at = (
-        0,
-        processes.tree_cpu_seconds(server.pid),
-        time.monotonic(),
-    )
+    operation_count = 0
+    cpu_before = processes.tree_cpu_seconds(server.pid)
+    started_at = time.monotonic()
     while time.monotonic() - started_at < seconds:
         operation_count += OPERATION_BY_MODE[operation_name](phones)
-    cpu_s, elapsed_s = (
-        processes.tree_cpu_seconds(server.pid) - cpu_before,
-        time.monotonic() - started_at,
-    )
+    cpu_s = processes.tree_cpu_seconds(server.pid) - cpu_before
+    elapsed_s = time.monotonic() - started_at
     for phone in phones:
         phone.sock.close()
     return {

@@ -228,10 +228,8 @@ class ScenarioRound:
         self.bob_desk_phone.respond(second_invite, 200, "OK", tag=tag, body=SDP)
         answer = self.alice.expect(200, "INVITE")
         self.expect_cancel(self.bob, first_invite)
-        dialog, callee_dialog = (
-            Dialog.for_caller(text, answer),
-            Dialog.for_callee(second_invite, tag),
-        )
+        dialog = Dialog.for_caller(text, answer)
+        callee_dialog = Dialog.for_callee(second_invite, tag)
         self.alice.send(dialog.request(self.alice, "ACK", via=self.alice.via()))
         self.bob_desk_phone.expect(method="ACK")
         self.send_reinvites(self.alice, dialog, self.bob_desk_phone)

@@ -162,11 +162,9 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
     def read_counter(name: str) -> int:  # uses counters, because the log is rate-limited
         return server.statistics(name)[f"sipherd:{name}"]
 
-    memory_before, started_at, cpu_before = (
-        0,
-        time.monotonic(),
-        processes.tree_cpu_seconds(server.pid),
-    )
+    memory_before = 0
+    started_at = time.monotonic()
+    cpu_before = processes.tree_cpu_seconds(server.pid)
     number = 0
     while number < args.times and time.monotonic() - started_at < 60 * args.minutes:
         number += 1
@@ -176,10 +174,8 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
         await wait_for_count(server, partial(read_counter, "reloads"), number)
         # measure after the first reload, whose memory is never freed
         memory_before = memory_before or stream_process_memory_bytes(server)
-    elapsed_s, cpu_before = (
-        time.monotonic() - started_at,
-        processes.tree_cpu_seconds(server.pid) - cpu_before,
-    )
+    elapsed_s = time.monotonic() - started_at
+    cpu_before = processes.tree_cpu_seconds(server.pid) - cpu_before
     memory_after = stream_process_memory_bytes(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
     await wait_for_count(server, partial(read_counter, "upgrades"), 1)
@@ -208,10 +204,8 @@ def run_connection_storm_phones(port: int, first_phone_number: int, count: int) 
     retry_delays = itertools.cycle((0.5, 5.0))
 
     async def connect_one() -> None:
-        context, semaphore = (
-            insecure_tls_context(),
-            asyncio.Semaphore(CONCURRENT_HANDSHAKES_PER_PROCESS),
-        )
+        context = insecure_tls_context()
+        semaphore = asyncio.Semaphore(CONCURRENT_HANDSHAKES_PER_PROCESS)
         await asyncio.gather(
             *(
                 phone.register_with_retries(context, next(retry_delays), semaphore)
@@ -231,10 +225,8 @@ async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.N
     started_at = time.monotonic()
     await connect_and_register(probe_phones)
     rate = len(probe_phones) / (time.monotonic() - started_at)
-    phones_per_process, loop = (
-        args.phones // CONNECTION_STORM_PROCESS_COUNT,
-        asyncio.get_running_loop(),
-    )
+    phones_per_process = args.phones // CONNECTION_STORM_PROCESS_COUNT
+    loop = asyncio.get_running_loop()
     with ProcessPoolExecutor(
         CONNECTION_STORM_PROCESS_COUNT, multiprocessing.get_context("spawn")
     ) as pool:

@@ -39,10 +39,8 @@ def record_next_200_cseq(
     """
     response = phone.receive_matching(lambda packet: packet.status, timeout_s)
     if response is not None and response.status == 200:
-        user, cseq = (
-            response.get("call-id").removeprefix("call-"),
-            int(response.get("cseq").split()[0]),
-        )
+        user = response.get("call-id").removeprefix("call-")
+        cseq = int(response.get("cseq").split()[0])
         confirmed_cseqs[user] = max(confirmed_cseqs.get(user, 0), cseq)
     return response is not None
 

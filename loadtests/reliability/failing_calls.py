@@ -234,10 +234,8 @@ class ServerStartFaultScenario(SyscallFaultScenario):
         server.start_without_waiting(self.fault_target_processes)
         is_up = server.wait_until_running(START_TIMEOUT_S)
         bench.fault_injector.stop()
-        outcome.was_fault_injected, outcome.was_operation_rejected = (
-            bool(bench.fault_injector.failed_syscall_count),
-            not is_up,
-        )
+        outcome.was_fault_injected = bool(bench.fault_injector.failed_syscall_count)
+        outcome.was_operation_rejected = not is_up
         if not is_up:
             self._check_failed_start(bench, outcome)
             bench.mark_log_position()

@@ -252,10 +252,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     files = second_half_growth_by_key(
         upgrades.resource_samples, lambda item: item.open_fds_by_process
     )
-    gaps, durations = (
-        sorted(upgrades.longest_response_times_s),
-        sorted(upgrades.upgrade_durations_s),
-    )
+    gaps = sorted(upgrades.longest_response_times_s)
+    durations = sorted(upgrades.upgrade_durations_s)
     report = {
         "times": args.times,
         "seconds": round(time.monotonic() - started_at, 1),

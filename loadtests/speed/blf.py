@@ -169,10 +169,8 @@ class BlfRun:
 
     async def measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
-        cpu_before, calls = (
-            self.server.cpu_seconds_by_role(),
-            round(self.args.rate * self.args.seconds),
-        )
+        cpu_before = self.server.cpu_seconds_by_role()
+        calls = round(self.args.rate * self.args.seconds)
         await self.make_calls(lambda call_count: call_count < calls)
         cpu_after = self.server.cpu_seconds_by_role()
         return {

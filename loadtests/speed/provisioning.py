@@ -72,10 +72,8 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
             ]
 
         wait_until(has_all, WAIT_TIMEOUT_S, 0.2)
-        copy_s, cost = (
-            time.monotonic() - started_at,
-            [processes.tree_cpu_seconds(pid) for pid in pids],
-        )
+        copy_s = time.monotonic() - started_at
+        cost = [processes.tree_cpu_seconds(pid) for pid in pids]
         latencies = []
         for number in range(args.changes):
             started_at = time.monotonic()

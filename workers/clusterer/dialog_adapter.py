@@ -83,10 +83,8 @@ class DialogAdapter(ReplicationAdapter):
         crash in between thus leaves an extra member, which the sweep removes, and never a missing
         one.
         """
-        next_check_at, gauge_increment = (
-            get_u32(body, NEXT_CHECK_TIME_OFFSET),
-            dialog_gauge_increment(body[STATE_OFFSET]),
-        )
+        next_check_at = get_u32(body, NEXT_CHECK_TIME_OFFSET)
+        gauge_increment = dialog_gauge_increment(body[STATE_OFFSET])
         if payload is None and get_u32(body, FLAGS_OFFSET) & FLAG_UNMATCHED_MESSAGE_RECORD:
             next_check_at = 0  # the timekeeper applies it
         elif payload is None and self._is_stale_call(key, body):

@@ -91,10 +91,8 @@ class ReplicationLoopPacer:
         iteration_ns, self._last_cpu_time_ns = cpu_time_ns - self._last_cpu_time_ns, cpu_time_ns
         self.last_iteration_exceeded_cpu_limit = iteration_ns >= YIELD_AFTER_CPU_NS
         new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
-        newly_applied, self._applied_record_count = (
-            applied_records - self._applied_record_count,
-            applied_records,
-        )
+        newly_applied = applied_records - self._applied_record_count
+        self._applied_record_count = applied_records
         if new_records >= MIN_RECORDS_FOR_BATCH_SLEEP:
             sleep_ms = BATCH_SLEEP_TO_CPU_TIME_RATIO * iteration_ns // 1_000_000
             return min(max(sleep_ms, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)

@@ -127,10 +127,8 @@ def format_event_sentence(
 def _describe_call(
     event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter
 ) -> str:
-    subject, other_party = (
-        formatter.format_name(event.user),
-        formatter.format_name(event.callee_aor),
-    )
+    subject = formatter.format_name(event.user)
+    other_party = formatter.format_name(event.callee_aor)
     is_transferor = b"@" in event.transferred_by and normalize_search_name(
         search_term
     ) == normalize_search_name(event.transferred_by)

@@ -199,10 +199,8 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
 
 def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], start_us: int) -> str:
     """Render one message of a ladder diagram as an arrow between two columns."""
-    source, destination = (
-        column_addresses.index(message.source),
-        column_addresses.index(message.destination),
-    )
+    source = column_addresses.index(message.source)
+    destination = column_addresses.index(message.destination)
     left, right = min(source, destination), max(source, destination)
     line = message.data.partition(b"\r\n")[0]
     is_response = line.startswith(b"SIP/2.0 ")

@@ -141,10 +141,8 @@ class NodeStatistics:
         )
 
     def _computed_statistic_values(self) -> dict[str, int]:
-        location, registrar = (
-            self._process_context.tables.location,
-            self._process_context.config.registrar,
-        )
+        location = self._process_context.tables.location
+        registrar = self._process_context.config.registrar
         users, contacts = location.count_aors_and_bindings()
         return {
             "core:timestamp": int(time.time()) - self._process_table.read_row(0).started_at,
@@ -213,10 +211,8 @@ class NodeStatistics:
         They are read from the shared tables themselves, so that a process crash cannot leave them
         wrong.
         """
-        table, watchers = (
-            self._process_context.tables.dialogs,
-            self._process_context.tables.subscriptions,
-        )
+        table = self._process_context.tables.dialogs
+        watchers = self._process_context.tables.subscriptions
         if table is None or watchers is None:
             return {}
         early, active = table.count_early_and_active()

@@ -52,10 +52,8 @@ TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
 
 def run(process_context: ChildProcessContext) -> int:
     """Run the notifier process until it is asked to stop."""
-    subscriptions, calls = (
-        create_subscription_store(process_context, HybridClock()),
-        process_context.tables.dialogs,
-    )
+    subscriptions = create_subscription_store(process_context, HybridClock())
+    calls = process_context.tables.dialogs
     assert calls is not None
     wakeup_fd = process_context.change_reader_eventfds[NOTIFIER_CHANGE_READER]
     return run_periodic_loop(
@@ -102,10 +100,8 @@ class NotifierProcess:
         ring = self._table_change_reader.ring
         ring.cancel_reader_wakeup(NOTIFIER_CHANGE_READER)
         self.tick(now, wall_ms)
-        previous_position, self._last_seen_table_change_position = (
-            self._last_seen_table_change_position,
-            ring.head_position,
-        )
+        previous_position = self._last_seen_table_change_position
+        self._last_seen_table_change_position = ring.head_position
         is_busy = (
             self._notifier is not None or self._last_seen_table_change_position != previous_position
         )
@@ -201,11 +197,9 @@ class NotifierProcess:
         self._must_ping_existing_dialogs |= tags != self._sharing_tag_change_count
         if live_pids - self._live_processes:
             self._watchers_at_subscription_limit = None
-        self._indexed_domain_config, self._live_processes, self._sharing_tag_change_count = (
-            names,
-            live_pids,
-            tags,
-        )
+        self._indexed_domain_config = names
+        self._live_processes = live_pids
+        self._sharing_tag_change_count = tags
 
     def _rebuild_call_index(self, notifier: Notifier, now: float, wall_s: int) -> None:
         """Scan the whole dialog and subscription tables to rebuild the index of each user's calls

@@ -285,10 +285,8 @@ class ConfigReloadApplier:
                 and reload_state.committed_revision_number == self._last_seen_revision_number
             ):
                 self._apply_new_config(process_context, self._reload_commit_callback)
-            self._last_seen_revision_number, self._is_reload_in_progress = (
-                reload_state.proposed_revision_number,
-                True,
-            )
+            self._last_seen_revision_number = reload_state.proposed_revision_number
+            self._is_reload_in_progress = True
             self._context_with_new_config = self._reload_commit_callback = None
         if not self._is_reload_in_progress:
             return
@@ -335,10 +333,8 @@ class ConfigReloadApplier:
         self, process_context: ChildProcessContext, commit: ReloadCommitCallback
     ) -> None:
         assert self._context_with_new_config is not None
-        process_context.config, process_context.policy_bytecode = (
-            self._context_with_new_config.config,
-            self._context_with_new_config.policy_bytecode,
-        )
+        process_context.config = self._context_with_new_config.config
+        process_context.policy_bytecode = self._context_with_new_config.policy_bytecode
         commit()
         self._is_reload_in_progress = False
         self._config_reload_state.set_active_revision(

@@ -248,10 +248,8 @@ def _make_latest_occurrence_finder(
     far_future_start = start.replace(year=_FAR_FUTURE_LEAP_YEAR, tzinfo=None)
     if next(iter(rule.replace(dtstart=far_future_start, until=None)), None) is None:
         return lambda _: None
-    step, period_number = (
-        _PERIOD_LENGTH_BY_FREQUENCY.get(frequency),
-        _PERIOD_NUMBER_FUNC_BY_FREQUENCY[frequency],
-    )
+    step = _PERIOD_LENGTH_BY_FREQUENCY.get(frequency)
+    period_number = _PERIOD_NUMBER_FUNC_BY_FREQUENCY[frequency]
 
     @lru_cache(maxsize=1)
     def latest_occurrence(minute: int) -> datetime | None:

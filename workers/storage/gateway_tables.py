@@ -149,15 +149,11 @@ class GatewayTableLoader:
         they are loaded, or once `CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S` has passed.
         """
         now = time.monotonic()
-        current, proposed = (
-            configured_gateway_tables(self._process_context.config),
-            configured_gateway_tables(process_context.config),
-        )
+        current = configured_gateway_tables(self._process_context.config)
+        proposed = configured_gateway_tables(process_context.config)
         if proposed.gateway_sets is not self._gateway_sets_in_new_config:
-            self._gateway_sets_in_new_config, self._config_reload_deadline = (
-                proposed.gateway_sets,
-                now + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S,
-            )
+            self._gateway_sets_in_new_config = proposed.gateway_sets
+            self._config_reload_deadline = now + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
             added = {
                 set_name: gateway_set
                 for set_name, gateway_set in proposed.gateway_sets.items()

@@ -162,10 +162,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 continue
             if unmerged_records.get(key):
                 record = BINDINGS_CODEC.merge(unmerged_records[key], record)
-            version, known_version = (
-                compute_document_version(record),
-                self.db_state_by_key.get(key, b""),
-            )
+            version = compute_document_version(record)
+            known_version = self.db_state_by_key.get(key, b"")
             if version == known_version:
                 continue
             if force_write or has_newer_contact(version, known_version):

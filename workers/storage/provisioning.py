@@ -62,11 +62,9 @@ class ProvisioningReplicator:
         self, process_context: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int
     ) -> None:
         config = process_context.config
-        self._process_context, self._cache_invalidator, self._wake_fd = (
-            process_context,
-            readers,
-            wake_fd,
-        )
+        self._process_context = process_context
+        self._cache_invalidator = readers
+        self._wake_fd = wake_fd
         self._peer_message_queue: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeysByTable] = (
             queue.SimpleQueue()
@@ -267,10 +265,8 @@ class ProvisioningSyncThread:
 
         A peer that recently had nothing new is skipped.
         """
-        now, root_hashes = (
-            time.monotonic(),
-            (self._data_hash_by_peer[node], self._sync_state.record_index.root_hash),
-        )
+        now = time.monotonic()
+        root_hashes = (self._data_hash_by_peer[node], self._sync_state.record_index.root_hash)
         if root_hashes[0] == root_hashes[1]:
             self._sync_state.clear_record_errors()
             self._has_caught_up_with_peer, self._last_error = True, ""

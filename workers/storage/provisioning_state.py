@@ -184,10 +184,8 @@ class ProvisioningSyncState:
         return has_changed
 
     def _scan_table(self, name: str, now_ms: int) -> None:
-        previous_pages, ids_to_recheck = (
-            self._scanned_row_ranges_by_table.pop(name, {}),
-            self._record_ids_to_recheck.pop(name, set()),
-        )
+        previous_pages = self._scanned_row_ranges_by_table.pop(name, {})
+        ids_to_recheck = self._record_ids_to_recheck.pop(name, set())
         if not previous_pages:
             ids_to_recheck.update(self.record_index.tables[name])
         self.tables[name], (pages, scan_result) = self.read_only_database.run_in_transaction(
@@ -265,10 +263,8 @@ class ProvisioningSyncState:
         restored: dict[int, ProvisionedRecordState] = {}
         for record_id in record_ids:
             key, state = stored_states.get(record_id, ([], STATE_OF_UNKNOWN_RECORD))
-            key, local_checksum = (
-                scan_result.keys_by_record_id.get(record_id, key),
-                scan_result.checksums.get(record_id, 0),
-            )
+            key = scan_result.keys_by_record_id.get(record_id, key)
+            local_checksum = scan_result.checksums.get(record_id, 0)
             keys.append(key)
             if key and local_checksum != state.local_database_checksum:
                 changed_records.append((key, record_id, local_checksum))
@@ -441,10 +437,8 @@ class ProvisioningSyncState:
         accepted = []
         for record in records:
             record_id = record_id_for_key(table.name, record.key)
-            rows, state = (
-                local_rows.get(record_id, []),
-                self.record_index.tables[table.name].get(record_id),
-            )
+            rows = local_rows.get(record_id, [])
+            state = self.record_index.tables[table.name].get(record_id)
             # otherwise it was just changed locally
             if table.record_checksum(rows) == (state.local_database_checksum if state else 0):
                 pairs.append((rows, record.rows))

@@ -281,10 +281,8 @@ def _update_table_schema_versions(connection: Connection) -> list[str]:
     """
     if KamailioTables(connection).is_kamailio_database:
         return []
-    existing_tables, versions = (
-        set(inspect(connection).get_table_names()),
-        _read_table_schema_versions(connection),
-    )
+    existing_tables = set(inspect(connection).get_table_names())
+    versions = _read_table_schema_versions(connection)
     incompatible = {table.name for table, _ in _incompatible_columns(connection)}
     messages = []
     for table, version in _managed_table_versions(connection).items():
@@ -304,10 +302,8 @@ def _read_table_schema_versions(connection: Connection) -> dict[str, int]:
 
 
 def _schema_problems(connection: Connection) -> list[str]:
-    existing_tables, managed_versions = (
-        set(inspect(connection).get_table_names()),
-        _managed_table_versions(connection),
-    )
+    existing_tables = set(inspect(connection).get_table_names())
+    managed_versions = _managed_table_versions(connection)
     faults = [
         f"table {table.name} is missing"
         for table in managed_versions
@@ -393,10 +389,8 @@ def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
 def _type_mismatch(actual_type: TypeEngine[Any], expected_type: TypeEngine[Any]) -> str:
     if isinstance(expected_type, Integer | Float):
         return "" if isinstance(actual_type, Numeric | Integer | Float) else "is not numeric"
-    width, min_length = (
-        getattr(actual_type, "length", None),
-        getattr(expected_type, "length", None) or MIN_TEXT_COLUMN_WIDTH,
-    )
+    width = getattr(actual_type, "length", None)
+    min_length = getattr(expected_type, "length", None) or MIN_TEXT_COLUMN_WIDTH
     if isinstance(expected_type, String) and width is not None and width < min_length:
         return f"holds {width} characters but needs {min_length}"
     return ""

@@ -81,10 +81,8 @@ class SqlOnlyRegistrar:
             default_domain(self.process_context),
             domain_omitted_from_location_rows(self.process_context),
         )
-        rules, event_logger = (
-            build_registrar_rules(self.process_context),
-            RegistrationEventLogger(self.process_context.log).log_change,
-        )
+        rules = build_registrar_rules(self.process_context)
+        event_logger = RegistrationEventLogger(self.process_context.log).log_change
         self.registrar = Registrar(
             self.scratch_location_table, rules, HybridClock(), LocationErrorCounts(), event_logger
         )

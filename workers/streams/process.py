@@ -110,10 +110,8 @@ class StreamsProcess:
             return
         now_ms = int(1_000 * loop.now)
         banned = frozenset(source for source, _ in sources.list_bans(now_ms))
-        previously_banned, loop.connection_limiter.banned_sources = (
-            loop.connection_limiter.banned_sources,
-            banned,
-        )
+        previously_banned = loop.connection_limiter.banned_sources
+        loop.connection_limiter.banned_sources = banned
         if banned - previously_banned:
             for connection in list(loop.connections.values()):
                 if connection.source_key in banned:
@@ -129,10 +127,8 @@ class StreamsProcess:
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
-        handshaker, limits = (
-            self.build_handshaker(process_context),
-            build_stream_limits(process_context.config),
-        )
+        handshaker = self.build_handshaker(process_context)
+        limits = build_stream_limits(process_context.config)
 
         def commit() -> None:
             self.loop.handshaker = handshaker

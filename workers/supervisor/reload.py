@@ -174,9 +174,9 @@ class ReloadProcedure:
 
     def _commit(self, revision: ConfigRevision, replaces_workers: bool) -> bool:
         resources = self.resources
-        old_config, changes_policy = (
-            resources.config,
-            not is_same_policy_bytecode(resources.policy_bytecode, revision.policy_bytecode),
+        old_config = resources.config
+        changes_policy = not is_same_policy_bytecode(
+            resources.policy_bytecode, revision.policy_bytecode
         )
         resources.apply_revision(revision)
         resources.config_reload_state.commit_or_abort_reload(should_commit=True)

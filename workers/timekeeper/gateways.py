@@ -254,10 +254,8 @@ class GatewayHealthMonitor:
         """Return True if this node is the one in its site (data centre) that sends OPTIONS pings to
         the gateways.
         """
-        cluster_state, tag = (
-            self._process_context.tables.cluster,
-            self._process_context.config.dialog.sharing_tag.encode(),
-        )
+        cluster_state = self._process_context.tables.cluster
+        tag = self._process_context.config.dialog.sharing_tag.encode()
         if cluster_state is None:
             return True
         if cluster_state.has_sharing_tag(tag):

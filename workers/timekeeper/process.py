@@ -160,10 +160,8 @@ class TableSweeper:
 
     def _purge_deleted_gateway_states(self, now_wall: int) -> None:
         """Purge deleted gateway state records once every node has received the deletion."""
-        tables, cutoff = (
-            self._process_context.tables,
-            self._version_received_by_all_nodes(GATEWAY_STATES_DATA_NAME),
-        )
+        tables = self._process_context.tables
+        cutoff = self._version_received_by_all_nodes(GATEWAY_STATES_DATA_NAME)
         try:
             destinations.sweep_tombstones(tables.destinations, now_wall, cutoff)
         except LockTimeout:  # the next sweep finds them again

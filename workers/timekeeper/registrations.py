@@ -86,10 +86,8 @@ class OutboundRegisterScheduler:
         One is needed for the first registration, a refresh, a retry after a failure, or changed
         account settings.
         """
-        previous, registration = (
-            self._sent_registrations.get(entry.name),
-            self._build_registration(entry),
-        )
+        previous = self._sent_registrations.get(entry.name)
+        registration = self._build_registration(entry)
         is_new = self._gateway_table.read_u64(
             row, REGISTRATION_ACCOUNT_HASH_FIELD
         ) != _carrier_account_settings_hash(registration.entry)

@@ -55,10 +55,8 @@ class Tracer:
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
-        self._shared_active_trace_list, self._traced_message_ring = (
-            process_context.tables.traces,
-            process_context.tables.traced_messages,
-        )
+        self._shared_active_trace_list = process_context.tables.traces
+        self._traced_message_ring = process_context.tables.traced_messages
         self._counters = process_context.tables.process_table.counters(process_context.process_row)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
         self._is_permanent_hep_trace_enabled = (

@@ -379,10 +379,8 @@ def setup_database_access(
         worker, user_cache, ask_policy, partial(broadcast_credentials_result, process_context)
     )
     if tables.nonces is not None:
-        rules, nonces = (
-            auth_rules_for_child(process_context),
-            create_nonces(process_context, settings),
-        )
+        rules = auth_rules_for_child(process_context)
+        nonces = create_nonces(process_context, settings)
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )

@@ -129,10 +129,8 @@ class WorkerCounterPublisher:
         return sum(socket.kernel_drop_count() for socket in self._sockets)
 
     def _current_counts(self) -> list[int]:
-        stats, location_errors = (
-            self._transaction_layer.get_stats(),
-            self._location_table_error_counts,
-        )
+        stats = self._transaction_layer.get_stats()
+        location_errors = self._location_table_error_counts
         return [
             *(stats[column] for column, _ in TRANSACTION_COUNTERS),
             self._resolver.query_count,

@@ -112,10 +112,8 @@ class WorkerLifecycle:
         """Execute and acknowledge the supervisor's current command. Return False if the worker must
         exit.
         """
-        version, command = (
-            self.worker_table.version,
-            self.worker_table.get_command(self.worker_index),
-        )
+        version = self.worker_table.version
+        command = self.worker_table.get_command(self.worker_index)
         if command is not self.current_command:
             previous, self.current_command = self.current_command, command
             if previous is WorkerCommand.INITIALIZE and command is not WorkerCommand.EXIT:

@@ -130,12 +130,9 @@ class UdpWorker:
             self.resolver,
             poller_class(self.poller),
         )
+        error_counts = self.worker.registrar.error_counts
         self.counter_publisher = WorkerCounterPublisher(
-            counters,
-            self.transaction_layer,
-            self.resolver,
-            self.worker.registrar.error_counts,
-            sockets,
+            counters, self.transaction_layer, self.resolver, error_counts, sockets
         )
         self.lifecycle = WorkerLifecycle(
             process_context,
@@ -501,10 +498,8 @@ def create_task_scheduler(
     process_context: ChildProcessContext, worker: WorkerContext
 ) -> PeriodicJobs:
     """Create the scheduler for the policy's periodic tasks."""
-    process_table, cluster_state = (
-        process_context.tables.process_table,
-        process_context.tables.cluster,
-    )
+    process_table = process_context.tables.process_table
+    cluster_state = process_context.tables.cluster
 
     def is_active_for_tag(tag: str) -> bool:
         return cluster_state is None or cluster_state.is_active_for_tag(tag.encode())

@@ -30,10 +30,8 @@ class TraceTapInstaller:
         worker: WorkerContext,
         traffic_stats: TrafficStats,
     ) -> None:
-        self.active_traces, self.tracer_inbox = (
-            process_context.tables.traces,
-            process_context.tables.traced_messages,
-        )
+        self.active_traces = process_context.tables.traces
+        self.tracer_inbox = process_context.tables.traced_messages
         self.worker = worker
         self.traffic_stats = traffic_stats
         self.applied_trace_list_version: tuple[int, ServerIdentity | None] = (0, None)

@@ -185,10 +185,8 @@ def _find_billing_violations(call: Call, callee: Leg, cdr: Cdr, is_split: bool) 
     confirmed_at = callee.acked_at if call.caller is None else call.caller.final_response_at
     if is_split:  # the node that writes the CDR may have seen only a retransmission
         confirmed_at = max(confirmed_at, callee.last_acked_at)
-    min_duration_s, max_duration_s = (
-        original_call.hung_up_at - confirmed_at,
-        last_at - callee.final_response_at,
-    )
+    min_duration_s = original_call.hung_up_at - confirmed_at
+    max_duration_s = last_at - callee.final_response_at
     if (
         not min_duration_s - CDR_DURATION_TOLERANCE_S
         <= cdr["duration"]

@@ -219,10 +219,8 @@ class DialogCommands(DialogCommandBase):
     @command
     def list_all_profiles(self) -> dict[str, Any]:
         """List the dialog profiles."""
-        config, names = (
-            self._process_context.config,
-            self._require_dialog_tracker().store.profiles.has_value_by_profile,
-        )
+        config = self._process_context.config
+        names = self._require_dialog_tracker().store.profiles.has_value_by_profile
         configured = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
             configured.add(decode_for_json(GATEWAY_CALLS_PROFILE))

@@ -104,10 +104,8 @@ class GatewayTableCommands(CommandGroup):
         self._poll_until(
             lambda: None if self._state_table.is_loading_from_db else True, GATEWAY_RELOAD_TIMEOUT_S
         )
-        old_generation, load_attempts = (
-            self._state_table.snapshot_generation,
-            self._state_table.db_load_attempts,
-        )
+        old_generation = self._state_table.snapshot_generation
+        load_attempts = self._state_table.db_load_attempts
         query = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if not storage_mailbox(self._process_context).put(query):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
