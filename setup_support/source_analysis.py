@@ -73,7 +73,8 @@ class Module:
                 result = eval(code, {"__builtins__": {}}, self)  # type: ignore[arg-type]
                 if isinstance(target, ast.Tuple):
                     result = list(result)[list(_target_names(target)).index(name)]
-                if isinstance(result, int | bytes | str | tuple):  # others may be changed later
+                # other types may be mutated later
+                if isinstance(result, int | bytes | str | tuple):
                     return result
         raise KeyError(name)
 
@@ -82,7 +83,7 @@ class Module:
 
     @cached_property
     def _executed_namespace(self) -> dict[str, Any] | None:
-        """All values of a module with only `PORTABLE_IMPORTS`; None for any other module."""
+        """The module's values if it imports only `PORTABLE_IMPORTS`, otherwise None."""
         for statement in _statements(self._tree.body):
             is_portable = getattr(statement, "module", None) in PORTABLE_IMPORTS
             if isinstance(statement, ast.Import | ast.ImportFrom) and not is_portable:
@@ -166,7 +167,8 @@ class Project:
             if module.is_pyx:
                 pyx_modules.add(name)
             for node in module.class_definitions():
-                base = ast.unparse(node.bases[0]) if node.bases else ""  # the only compiled one
+                # only the first base can be compiled
+                base = ast.unparse(node.bases[0]) if node.bases else ""
                 parents[ClassName(name, node.name)] = module.resolve_class(base)
                 methods[ClassName(name, node.name)] = {
                     item.name

@@ -29,10 +29,10 @@ VIRTUAL_CALL = re.compile(
 
 
 class StaticBindings(NamedTuple):
-    """All that the rewriting of one module depends on, and so an input of the module's hash."""
+    """The inputs for rewriting one module, which are therefore part of the module's hash."""
 
-    prefix: str  # of the module's C names
-    library_prefixes: tuple[str, ...]  # of the modules that it calls and that are linked with it
+    prefix: str  # prefix of the module's C names
+    library_prefixes: tuple[str, ...]  # prefixes of the linked modules that it calls
     constants: dict[str, int]  # by C name
     methods: dict[tuple[str, str], str]  # C function by virtual table and method name
 

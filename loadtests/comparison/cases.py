@@ -8,7 +8,7 @@ from typing import Final
 from loadtests.databases.subscribers import PASSWORD
 from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
 
-GeneratorOptions = tuple[object, ...]  # of loadtests/phones/generator.c
+GeneratorOptions = tuple[object, ...]  # options of loadtests/phones/generator.c
 
 PHONE_COUNT: Final = 10_000
 NATIONAL_PREFIX: Final = "089123"  # followed by the number of a phone
@@ -22,7 +22,7 @@ class BenchmarkCase:
     title: str
     setup: str  # see `Deployment`
     setup_variant: str  # a variant of the set-up, or ""
-    load_generator_mode: str  # of the load generator, or of `run_stream_benchmark`
+    load_generator_mode: str  # mode of the load generator, or of `run_stream_benchmark`
     generator_options: GeneratorOptions
     max_cpu_ratio: float  # the highest acceptable ratio to Kamailio
     phone_count: int = PHONE_COUNT

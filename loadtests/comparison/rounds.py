@@ -18,7 +18,7 @@ from typing import Any, Final
 from loadtests.comparison.deployment import Deployment
 
 WARMUP_S: Final = 0.5
-# the lowest counts, so that late work is not taken for the idle load
+# the lowest sample counts, so that deferred work is not mistaken for idle load
 IDLE_CPU_SAMPLE_COUNT: Final = 3
 MAX_TIMED_OUT_OPERATION_FRACTION: Final = 0.001  # share of operations
 
@@ -33,7 +33,7 @@ class CpuCostMeter:
 
     deployment: Deployment
     load_results: list[dict[str, Any]] = field(default_factory=list)  # the first is the warm-up
-    cleanup_cpu_us_per_operation: float = 0.0  # per operation
+    cleanup_cpu_us_per_operation: float = 0.0
     idle_cpu_fraction: float = 0.0  # of one core
 
     def __post_init__(self) -> None:

@@ -13,7 +13,7 @@ SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 
 
 def enter_private_network() -> bool:
-    """Move this process into a network namespace that has nothing but loopback; False if refused.
+    """Move this process into a network namespace that has only loopback; return False if denied.
 
     Children inherit it. There is no way out: the process keeps no handle on the old one.
     """

@@ -91,7 +91,8 @@ class NodeBenchmark(WorkerBenchmark):
             LoggerSettings("counted", 0, False), log_levels, lambda line: bool(os.write(2, line))
         )
         tables = open_shared_tables(config, log)
-        if tables.dialogs is not None:  # or the fake clocks would count as a step of the real one
+        # otherwise the fake clocks would look like a step of the real clock
+        if tables.dialogs is not None:
             SteadyClock(tables.dialogs).start(counted_worker.WALL_MS, 0)
         wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
         common_fields = {

@@ -152,7 +152,7 @@ class StreamBenchmark(WorkerBenchmark):
         """Return a new connected phone."""
         benchmark = self
 
-        class Telephone(StreamPhone):
+        class DrivenPhone(StreamPhone):
             def connect(self) -> None:
                 tcp_socket = socket.create_connection(("127.0.0.1", self.port))
                 tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -173,7 +173,7 @@ class StreamBenchmark(WorkerBenchmark):
                 kind = self.transport.lower()
                 self.contact = f"<sip:{self.user}@{self.address};transport={kind}>"
 
-        return Telephone(self.port, self.tls_context)
+        return DrivenPhone(self.port, self.tls_context)
 
     def close(self) -> None:
         """Close all sockets."""

@@ -35,7 +35,7 @@ class ClusterFaultScenario:
     inject_fault: FaultInjectionFunction
     phones_use_any_node: bool = True  # phones use any node; if False, each sticks to one node
     settings: str = ""  # extra [cluster] settings
-    # phones stop sending for good before the fault ends
+    # phones stop sending permanently before the fault ends
     phones_stop_before_fault_ends: bool = False
 
 

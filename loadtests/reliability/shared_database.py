@@ -91,7 +91,7 @@ mode = "single-instance-sql-{mode}"
 interval_seconds = 0.3
 wait_seconds = 1.0
 """
-REGISTER_BATCHES_PER_ROUND: Final = 4  # per round
+REGISTER_BATCHES_PER_ROUND: Final = 4
 RESPONSE_TIMEOUT_S: Final = 15.0  # response timeout; a running server always responds
 RECOVERY_TIMEOUT_S: Final = 240.0  # generous, because the machine may be busy
 SETTLE_TIMEOUT_S: Final = 10.0  # time for each server to learn of the other's removals

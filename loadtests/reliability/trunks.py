@@ -187,7 +187,7 @@ probe = 0
 north = {{ uri = "sip:{address}", calls = {limit} }}
 """
 REPLICATED_DATA_KINDS = ("location", "dialogs", "destinations", "profiles", "limits")
-SOCKETS_PER_NODE = 20  # sockets per node
+SOCKETS_PER_NODE = 20
 PHONE_COUNT = 100
 WAIT_TIMEOUT_S = 90.0
 LEFTOVER_CALL_COUNT_ERROR = "calls are still counted"

@@ -148,7 +148,8 @@ class UpgradeTestRun:
         self.traffic = BackgroundTraffic(server, profile, random.Random(args.seed))
         self.pinger = OptionsPinger()
         self.problems: list[str] = []
-        self.expected_restarts = 0  # of the process that each failing version breaks on purpose
+        # restarts of the process that each failing version breaks on purpose
+        self.expected_restarts = 0
         self.upgrade_durations_s: list[float] = []
         self.longest_response_times_s: list[float] = []
         self.resource_samples: list[ResourceSample] = []

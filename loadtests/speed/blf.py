@@ -34,7 +34,7 @@ from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
 MAX_NOTIFY_LATENCY_MS: Final = 1_000.0
 WATCHER_SOCKET_COUNT: Final = 64  # sockets shared by all watchers
-REGISTER_BATCH_SIZE, SUBSCRIBE_BATCH_SIZE = 100, 1_000  # batch sizes
+REGISTER_BATCH_SIZE, SUBSCRIBE_BATCH_SIZE = 100, 1_000
 SUBSCRIBE_RETRY_INTERVAL_S: Final = 2.0
 BLF_CONVERGENCE_TIMEOUT_S: Final = 10.0
 RUN_TIMEOUT_S: Final = 110.0  # timeout of the whole run
@@ -53,7 +53,7 @@ class BlfTracker:
     """Tracks the BLF state that each watcher shows, and which phones' state is stale."""
 
     def __init__(self, phones: int, watchers_per_phone: int) -> None:
-        self.watchers_per_phone = watchers_per_phone  # per phone
+        self.watchers_per_phone = watchers_per_phone
         self.state_by_watcher = [""] * (phones * watchers_per_phone)
         self.phones_with_stale_blf: dict[int, tuple[str, float]] = {}
         self.latencies_ms: list[float] = []

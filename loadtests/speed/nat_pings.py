@@ -30,7 +30,7 @@ from loadtests.results.command import build_option_parser
 MAX_CPU_PERCENT = 5.0  # percent of one core
 MAX_PEAK_TO_NORMAL_PING_RATIO = 1.5  # multiple of the normal pings per second
 ROUND_TRIP_RANGE_S = (0.01, 0.06)  # round-trip time range
-MAX_REGISTERS_IN_FLIGHT = 200  # REGISTERs in flight
+MAX_REGISTERS_IN_FLIGHT = 200
 HEADERS_TO_ECHO_PATTERN = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
 
 
@@ -46,7 +46,7 @@ class PhonesBehindNat:
         self.selector = selectors.SelectSelector()
         self.selector.register(self.socket, selectors.EVENT_READ)
         self.registered_count = 0
-        self.ping_count_by_second: Counter[int] = Counter()  # by second
+        self.ping_count_by_second: Counter[int] = Counter()
         self.scheduled_responses: list[tuple[float, bytes]] = []  # heap of (send time, response)
 
     def register(self, phones: int) -> None:

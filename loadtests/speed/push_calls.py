@@ -50,7 +50,7 @@ MAX_MEMORY_KB_PER_CALL: Final = 32
 ORDINARY_CALL_OPTIONS: Final = ("call", "-u", 100, "-r", 100)
 CONNECTED_MOBILE_APP_COUNT: Final = 100
 SOCKETS_PER_ROLE: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
-REGISTERS_IN_FLIGHT: Final = 100  # REGISTERs in flight
+REGISTERS_IN_FLIGHT: Final = 100
 PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
 PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
 

@@ -28,7 +28,7 @@ from workers.system.terminal_json import terminal_safe_json
 
 MAX_PROBLEMS_SHOWN: Final = 20  # per file
 STANDARD_INPUT: Final = "-"
-# Of equal ranks the longer line wins, because it has more fields filled in.
+# Among CDRs of equal rank, the longer line wins, because it has more fields filled in.
 SELECT_DEDUPLICATED_CDRS_SQL: Final = """
     SELECT line, versions FROM (
         SELECT line, ended, call, count(*) OVER (PARTITION BY call) AS versions, row_number()

@@ -66,7 +66,7 @@ class CdrReader:
         self._report_problem = report
         self._buffered_text = ""
         self._read_position = 0
-        self._buffer_first_line = 1  # of the start of `_buffered_text`
+        self._buffer_first_line = 1  # line number at which `_buffered_text` starts
         self._is_at_end_of_file = False
 
     def __iter__(self) -> Iterator[CdrFields]:

@@ -18,8 +18,8 @@ from workers.settings.stir import StirSettings
 from workers.settings.stir_trust import TrustStore, failed_certificate_result
 
 MAX_CONCURRENT_DOWNLOADS: Final = 256
-MAX_WAITERS_PER_DOWNLOAD: Final = 10_000  # per download
-# Longer than a call waits by default, so that later calls profit from a slow download.
+MAX_WAITERS_PER_DOWNLOAD: Final = 10_000
+# Longer than a call waits by default, so that later calls benefit from a slow download.
 DOWNLOAD_TIMEOUT_S: Final = 5.0
 
 CertificateDownloader = Callable[

@@ -53,7 +53,7 @@ class HttpResponseParser:
                 if len(self._unparsed) > MAX_HEAD_BYTES:
                     raise ValueError("the response has too long a head or line")
                 return False
-        if self._unparsed:  # it would be taken for the response to the next request
+        if self._unparsed:  # it would be mistaken for the response to the next request
             self.is_reusable = False
         return True
 

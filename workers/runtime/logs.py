@@ -27,7 +27,7 @@ from proxy.shm.inbox import Inbox
 from workers.runtime.log_levels import SharedLogLevels, log_level_threshold
 from workers.system.terminal_json import terminal_safe_json
 
-MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this is one piece
+MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this size is atomic
 RATE_LIMIT_LINES_PER_PERIOD: Final = 20  # lines per cause and period
 RATE_LIMIT_PERIOD_S: Final = 10.0
 MAX_RATE_LIMITED_EVENTS: Final = 1_024

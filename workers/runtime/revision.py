@@ -20,11 +20,11 @@ from workers.runtime.log_levels import MAX_PROCESS_TABLE_ROWS, create_memfd
 from workers.settings.sections import Config
 
 CONFIG_RELOAD_SHM_BYTES: Final = 4 << 20
-_PROPOSED_REVISION_HEADER_INDEX: Final = 0  # the number of the last offer
-_FINISHED_REVISION_HEADER_INDEX: Final = 1  # the number of the last offer committed or withdrawn
+_PROPOSED_REVISION_HEADER_INDEX: Final = 0  # the number of the last proposed revision
+_FINISHED_REVISION_HEADER_INDEX: Final = 1  # the last revision committed or withdrawn
 _COMMITTED_REVISION_HEADER_INDEX: Final = 2  # the number of the committed revision
 _CONFIG_LENGTH_HEADER_INDEX: Final = 3
-# per row from here: 2 * the last offer voted on, plus 1 for yes
+# per row from here: 2 * the last revision voted on, plus 1 for yes
 _PROCESS_VOTES_HEADER_INDEX: Final = 4
 _PROCESS_REVISIONS_HEADER_INDEX: Final = (
     _PROCESS_VOTES_HEADER_INDEX + MAX_PROCESS_TABLE_ROWS

@@ -161,9 +161,7 @@ def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | No
 def _signature(arguments: ast.arguments, parameter_types: Mapping[str, type | None]) -> Signature:
     """Build a method's signature without `self`, annotated with the parameter types."""
     positional = arguments.posonlyargs + arguments.args
-    first_optional = len(positional) - len(
-        arguments.defaults
-    )  # index of the first optional parameter
+    first_optional = len(positional) - len(arguments.defaults)
     parameters = [
         Parameter(
             parameter.arg,

@@ -21,7 +21,7 @@ def find_key_lines(text: str) -> KeyLineNumbers:
     The path of a table in an array of tables includes its index, counted from 0.
     """
     line_numbers: KeyLineNumbers = {}
-    last_index: dict[tuple[str, ...], int] = {}  # latest index of each array of tables
+    last_index: dict[tuple[str, ...], int] = {}  # per array of tables
     table: tuple[str, ...] = ()
     depth, open_quotes = 0, ""
     for line_number, line in enumerate(text.split("\n"), 1):

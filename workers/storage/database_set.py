@@ -243,7 +243,8 @@ class DatabaseSet:
     def flush(self, table_id: int) -> bool:
         """Write the pending changes of an in-memory table to the databases that are in use.
 
-        Return True if all of those databases now have the changes.
+        Return True if all databases that remain in use have the changes. In parallel mode, one
+        working database is enough: those that failed are taken out of use and catch up later.
         """
         group = next(
             database_group

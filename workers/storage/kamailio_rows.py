@@ -41,7 +41,7 @@ def convert_address(row: Row) -> Row:
     """
     if "ip_addr" not in row:
         return row
-    # Kamailio takes a mask of 0 for a single host, not for all addresses. An empty mask does that.
+    # In Kamailio a mask of 0 means a single host, not all addresses. Here an empty mask does.
     address = str(row["ip_addr"]).strip("[] ")
     return {**row, "ip": address, "mask": row["mask"] or None, "context_info": row["tag"]}
 

@@ -308,7 +308,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """
         was_standby = self.is_standby
         self.discard_cached_database_state()
-        contacts_before = self.table.gauge_total % TOMBSTONE_GAUGE_VALUE  # number of contacts
+        contacts_before = self.table.gauge_total % TOMBSTONE_GAUGE_VALUE
         self.start_rescan()
         while not was_standby and self.continue_rescan():
             self.process_context.heartbeat()

@@ -132,7 +132,7 @@ class PolicySqlPool:
 
     def run_thread(self) -> None:
         """Run queued statements forever, on this thread's own connections."""
-        use_batch_scheduling()  # or else each result of a batch would preempt the database
+        use_batch_scheduling()  # otherwise each result of a batch would preempt the database
         log = self.process_context.log
         urls = [item.url.render_as_string(hide_password=False) for item in self.databases]
         count = partial(

@@ -29,7 +29,7 @@ class ChildSlot:
     heartbeat_at: float = 0.0
     generation: int = 0  # worker generation; 0 if it is not a worker
     position_in_generation: int = 0  # within its generation
-    is_expected_to_exit: bool = False  # it is expected to exit
+    is_expected_to_exit: bool = False
     is_slow_heartbeat_logged: bool = False  # already reported as slow since its last heartbeat
     sigabrt_sent_at: float | None = None
     respawn_at: float | None = None
@@ -102,7 +102,7 @@ class WorkerGeneration:
     slots: list[ChildSlot]
     state: WorkerGenerationState
     deadline: float = NO_DEADLINE
-    version: int = 0  # worker table version that all must see before the next step
+    version: int = 0  # worker table version that all workers must see before the next step
 
     @property
     def running_slots(self) -> list[ChildSlot]:

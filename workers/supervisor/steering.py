@@ -40,7 +40,7 @@ class BpfCallIdSearchLimits(NamedTuple):
     max_call_id_bytes: int  # length of the Call-ID, including its terminator
 
 
-# Linux before 6.7 takes the second
+# Linux before 6.7 accepts only the second, shorter program
 CALL_ID_SEARCH_LIMIT_CHOICES: Final = (
     BpfCallIdSearchLimits(1_024, 512, 96),
     BpfCallIdSearchLimits(576, 128, 56),

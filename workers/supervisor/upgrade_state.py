@@ -135,7 +135,7 @@ class PreviousProgram(UpgradeStateModel):
     command: ProgramCommand  # resolved paths, independent of later symlink changes
     # its configuration revision, in its own format
     config_revision: Annotated[str, Field(alias="edition", repr=False)]
-    # descriptor of its revision board, which its children poll
+    # descriptor of its `SharedConfigReloadState`, which its children poll
     revision_board_fd: Annotated[int, Field(alias="area")]
 
 

@@ -36,7 +36,7 @@ class CdrFile:
         self.write_error = ""  # why the last line could not be written
         self._fd = -1
         self._recent_cdr_fingerprints: set[bytes] = set()  # see `_cdr_fingerprint`
-        self._cdr_fingerprints_oldest_first: deque[bytes] = deque()  # the oldest first
+        self._cdr_fingerprints_oldest_first: deque[bytes] = deque()
 
     def has_recent_cdr(self, line: bytes) -> bool:
         """Return True if this CDR line was written recently, so writing it would be a duplicate.

@@ -128,7 +128,7 @@ class SystemLoadSampler:
 
 
 PROCESS_SAMPLE_INTERVAL_S: Final = 1.0
-SAMPLES_PER_TEN_MINUTES: Final = 600  # periods
+SAMPLES_PER_TEN_MINUTES: Final = 600  # one per second
 SAMPLES_PER_MINUTE: Final = 60
 
 
@@ -168,7 +168,7 @@ class CpuUsageAverage:
 
 def cpu_time_ns(pid: int) -> int:
     """Return a process's CPU time in nanoseconds, or 0 if it has exited."""
-    clock = ~pid << 3 | 2  # clock_getcpuclockid(3): a hundredth of what /proc costs
+    clock = ~pid << 3 | 2  # clock_getcpuclockid(3); a hundred times cheaper than reading /proc
     try:
         return time.clock_gettime_ns(clock)
     except OSError:

@@ -44,7 +44,7 @@ MAX_TABLE_CHANGES_PER_TICK: Final = 100_000
 DIALOGS_PER_SCAN_BATCH: Final = 500  # records read per chunk
 # per tick, so that floods of rejected requests do not displace other events
 MAX_REJECTED_REQUEST_EVENTS_PER_TICK: Final = 200
-MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events that the policy has got
+MAX_EVENTS_IN_DUPLICATE_FILTER: Final = 20_000  # IDs of the events already sent to the policy
 # maximum delay between a call's answer and its detection
 MAX_ANSWER_DETECTION_DELAY_MS: Final = 10_000
 
@@ -96,7 +96,8 @@ class WebhookOutboxWriter:
         self.outbox: EventOutbox | None = None
         self._events_handled_by_policy: frozenset[str] = frozenset()
         self._event_ids_sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
-        self._processed_until_ms = 0  # without an outbox, which would store it
+        # used only without an outbox, which otherwise stores this time
+        self._processed_until_ms = 0
 
     def tick(self, now: float) -> None:
         """Open the webhook's outbox file if a webhook URL is configured; otherwise delete the

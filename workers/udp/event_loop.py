@@ -102,7 +102,7 @@ class WorkerEventLoop:
         self.read_handler_by_fd: dict[int, Callable[[], None]] = {}
         self.ready_read_handlers: list[Callable[[], None]] = []
         self.flood_guard: FloodGuard | None = None
-        self.timeout_check_callbacks: list[Callable[[float], None]] = []  # get the current time
+        self.timeout_check_callbacks: list[Callable[[float], None]] = []  # called with `now`
         self.next_timeout_check_at = 0.0  # iterations may be much more frequent
         self.once_per_second_tasks: list[Callable[[], None]] = []
         self.next_once_per_second_run_at = 0.0
@@ -111,7 +111,7 @@ class WorkerEventLoop:
         self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.traffic_stats = TrafficStats(self.counters)
         self.queue_delay_ns = 0  # queueing time of the oldest datagram in this iteration
-        self.backlogged_queue_delay_ns = 0  # the same, counting only queues that were not emptied
+        self.backlogged_queue_delay_ns = 0  # that delay, for queues that were not emptied
         self.last_received_at = 0.0  # time of the last received message
         self.last_timers_run_at = 0.0  # time when timers were last run
         # maximum duration of the next sleep; reset after each sleep

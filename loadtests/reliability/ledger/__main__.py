@@ -50,11 +50,11 @@ INJECTOR_BY_FAULT_NAME: Final = {
     "split": ProviderPair.inject_split_brain,
 }
 MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
-PHONE_SOCKET_LIFETIME_S: Final = 240.0  # of a phone; longer than any call
+PHONE_SOCKET_LIFETIME_S: Final = 240.0  # longer than any call
 CALL_DRAIN_TIMEOUT_S: Final = 120.0  # after the last fault
 MAX_PRINTED_CALL_TRACES: Final = 20  # failed calls whose messages are printed
 PHONE_NUMBERS_PER_CALL: Final = 3
-# beyond its planned duration, to estimate the number of users
+# added to a call's planned duration, to estimate the number of users
 MAX_EXTRA_FAULT_DURATION_S: Final = 30.0
 
 

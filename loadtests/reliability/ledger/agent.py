@@ -42,12 +42,12 @@ class Leg:
     invite_final_status: int = 0  # of the initial INVITE
     final_response_at: float = 0.0
     acked_at: float = 0.0
-    last_acked_at: float = 0.0  # later than that if the 2xx was retransmitted
+    last_acked_at: float = 0.0  # later than `acked_at` if the 2xx was retransmitted
     ended_at: float = 0.0
     end_cause: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
     bye_status: int = 0  # the response to its own BYE
     bye_completed_at: float = 0.0
-    received_reinvite_count: int = 0  # received
+    received_reinvite_count: int = 0
     is_reinviting: bool = False
     invite: Transaction | None = None
     on_event: Callable[[str], object] = lambda _: None

@@ -45,7 +45,7 @@ class AuditResult(NamedTuple):
 
     violations: list[Violation]
     permitted_call_failure_count: int  # calls that went wrong in a way that the manual allows
-    cdrs_dropped_by_merge: int  # that `sipherd cdr merge` drops in favour of a different one
+    cdrs_dropped_by_merge: int  # CDRs that `sipherd cdr merge` drops in favour of a different one
 
     @property
     def lacks_cdrs(self) -> bool:

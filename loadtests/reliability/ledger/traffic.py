@@ -24,7 +24,7 @@ GATEWAY_IP_BY_ROLE: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "bo
 SUBSCRIBER_PREFIX, LANDLINE_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
 FIRST_PORT: Final = 10_000
 NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
-WAIT_TIMEOUT_S: Final = 70.0  # after which a caller cancels a call that should have been answered
+WAIT_TIMEOUT_S: Final = 70.0  # after this, a caller cancels a call that should have been answered
 HIDE_TOPOLOGY_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
 _DIALLED_NUMBER_PATTERN: Final = re.compile(r"sip:(\+\d+)@")
 

@@ -63,9 +63,7 @@ def runs_inline(function: FunctionT) -> FunctionT:
 
 
 class CommandGroup:
-    """Base class for a group of related management commands. `child` is the context of the process
-    that runs them.
-    """
+    """Base class for a group of related management commands."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
