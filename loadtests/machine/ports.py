@@ -33,9 +33,9 @@ def free_port(count: int = 1) -> int:
     while True:
         for _ in itertools.repeat(None, 5_000):
             port = random.randrange(FIRST_PORT, LAST_PORT - count + 2)
-            expected = range(port, port + count)
-            if _allocated_ports.keys().isdisjoint(expected) and all(_is_free(p) for p in expected):
-                _allocated_ports.update(dict.fromkeys(expected))
+            ports = range(port, port + count)
+            if _allocated_ports.keys().isdisjoint(ports) and all(_is_free(p) for p in ports):
+                _allocated_ports.update(dict.fromkeys(ports))
                 return port
         if not _allocated_ports:
             raise RuntimeError(f"no free port between {FIRST_PORT} and {LAST_PORT}")

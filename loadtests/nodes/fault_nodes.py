@@ -79,9 +79,9 @@ class FaultInjectionNode(Sipherd):
         self, keys: dict[int, tuple[str, str]], capacity: int, extra_settings: str
     ) -> None:
         """Write the configuration; `keys` maps each node to its public and secret key."""
-        secret = self.directory / "cluster.key"
-        secret.write_text(keys[self.node_number][1])
-        secret.chmod(0o600)
+        key_file = self.directory / "cluster.key"
+        key_file.write_text(keys[self.node_number][1])
+        key_file.chmod(0o600)
         peer_ids = [number for number in keys if number != self.node_number]
         settings = SETTINGS.format(
             id=self.node_number,

@@ -36,9 +36,9 @@ class ClusterNode(Sipherd):
         contents: Sequence[str] = ("location",),
     ) -> None:
         """Write the cluster configuration: all nodes use `port` and know each other's keys."""
-        secret = self.directory / "cluster.key"
-        secret.write_text(keys[self.node_number][1])
-        secret.chmod(0o600)
+        key_file = self.directory / "cluster.key"
+        key_file.write_text(keys[self.node_number][1])
+        key_file.chmod(0o600)
         peer_ids = [number for number in keys if number != self.node_number]
         peers = ", ".join(f'{n} = "tcp://127.0.0.{n}:{port}"' for n in peer_ids)
         peer_keys = ", ".join(f'{n} = "{keys[n][0]}"' for n in peer_ids)
@@ -48,7 +48,7 @@ class ClusterNode(Sipherd):
         self.config_path.write_text(
             f"{text}[cluster]\nid = 1\nseed = {json.dumps(self.node_number == 1)}\n"
             f'bind = "tcp://127.0.0.{self.node_number}:{port}"\npeers = {{ {peers} }}\n'
-            f"peer_keys = {{ {peer_keys} }}\nkey_file = {json.dumps(str(secret))}\n"
+            f"peer_keys = {{ {peer_keys} }}\nkey_file = {json.dumps(str(key_file))}\n"
             f"contents = {json.dumps(contents)}\n{settings}"
         )
 

@@ -302,8 +302,8 @@ class Kamailio(Server):
         if self.ipv6:
             listen += f"\nlisten=udp:[::1]:{self.port}"
         if self.streams_port:
-            tcp_port, tls = self.streams_port, self.streams_port + 1
-            listen += f"\nlisten=tcp:{self.host}:{tcp_port}\nlisten=tls:{self.host}:{tls}"
+            tcp_port, tls_port = self.streams_port, self.streams_port + 1
+            listen += f"\nlisten=tcp:{self.host}:{tcp_port}\nlisten=tls:{self.host}:{tls_port}"
         config = self.directory / "kamailio.cfg"
         for name, value in self.values.items():
             template = template.replace(f"#{name}#", value)

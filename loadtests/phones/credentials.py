@@ -24,10 +24,10 @@ class Credentials:
         """Store a supported challenge from a 401 or 407; return False if there is none."""
         if response.status not in (401, 407):
             return False
-        proxy = response.status == 407
-        self.header_name = "Proxy-Authorization" if proxy else "Authorization"
+        is_proxy = response.status == 407
+        self.header_name = "Proxy-Authorization" if is_proxy else "Authorization"
         supported = []
-        for value in response.all("proxy-authenticate" if proxy else "www-authenticate"):
+        for value in response.all("proxy-authenticate" if is_proxy else "www-authenticate"):
             scheme, _, rest = value.partition(" ")
             params = {
                 key.lower(): quoted or unquoted
@@ -53,17 +53,17 @@ class Credentials:
         def digest(*parts: str) -> str:
             return HASH_FUNCTION_BY_ALGORITHM[algorithm](":".join(parts).encode()).hexdigest()
 
-        secret, ha2 = digest(self.user, realm, self.password), digest(method, uri)
+        ha1, ha2 = digest(self.user, realm, self.password), digest(method, uri)
         text = (
             f'{self.header_name}: Digest username="{self.user}", realm="{realm}", nonce="{nonce}", '
         )
         text += f'uri="{uri}", algorithm={algorithm}, '
         if "auth" in self.challenge.get("qop", "").replace(" ", "").split(","):
             count = f"{self.nonce_count:08x}"
-            response = digest(secret, nonce, count, cnonce, "auth", ha2)
+            response = digest(ha1, nonce, count, cnonce, "auth", ha2)
             text += f'qop=auth, nc={count}, cnonce="{cnonce}", '
         else:
-            response = digest(secret, nonce, ha2)
+            response = digest(ha1, nonce, ha2)
         if "opaque" in self.challenge:
             text += f'opaque="{self.challenge["opaque"]}", '
         return f'{text}response="{response}"\r\n'

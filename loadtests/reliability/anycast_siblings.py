@@ -415,8 +415,8 @@ def find_wrong_cdrs(
     """Return [] if each call has exactly its expected CDR, else the actual and expected CDRs."""
 
     def records() -> list[tuple[str, tuple[str, int]]]:
-        lines = [cdr for node in nodes for cdr in node.read_cdrs()]
-        return sorted((cdr["call_id"], (cdr["reason"], cdr["code"])) for cdr in lines)
+        cdrs = [cdr for node in nodes for cdr in node.read_cdrs()]
+        return sorted((cdr["call_id"], (cdr["reason"], cdr["code"])) for cdr in cdrs)
 
     wait_until(lambda: len(records()) >= len(expected_cdrs), 30.0, 0.1)
     expected = sorted(expected_cdrs.items())

@@ -77,8 +77,8 @@ def child_pid_range(bench: FaultBench) -> PidRange:
 def future_process_pid_range(bench: FaultBench) -> PidRange:
     """Return the PID range of processes forked from now on, allowing for PID wraparound."""
     last_pid = int(Path("/proc/loadavg").read_text().split()[-1])
-    family = [bench.current_server.pid, *bench.child_pids_by_title().values()]
-    return last_pid + 1, min((pid for pid in family if pid > last_pid), default=MAX_PID) - 1
+    server_pids = [bench.current_server.pid, *bench.child_pids_by_title().values()]
+    return last_pid + 1, min((pid for pid in server_pids if pid > last_pid), default=MAX_PID) - 1
 
 
 def control_process_pid_range(bench: FaultBench) -> PidRange:
@@ -208,12 +208,12 @@ def register_with_db_commit(bench: FaultBench) -> bool:
 
 def run_control_commands(bench: FaultBench) -> bool:
     """Run some control commands and return True if all succeed."""
-    scenarios = [
+    results = [
         bench.run_control_command("ul_dump", {}),
         bench.run_control_command("get_statistics", {"statistics": ["all"]}),
         bench.run_control_command("ps", {}),
     ]
-    return None not in scenarios
+    return None not in results
 
 
 @dataclass(frozen=True)
@@ -416,14 +416,14 @@ class FaultInjectionRun:
         call_counts: dict[tuple[SyscallFaultScenario, str], int] = {}
         for scenario in SCENARIOS:
             names = {syscall: f"{scenario.name} {syscall}" for syscall in ERRNO_BY_SYSCALL}
-            expected = [
+            selected = [
                 syscall
                 for syscall in ERRNO_BY_SYSCALL
                 if any(word in names[syscall] for word in name_filters or [""])
             ]
-            counts = scenario.count_system_calls(self.bench) if expected else {}
+            counts = scenario.count_system_calls(self.bench) if selected else {}
             call_counts.update(
-                {(scenario, syscall): counts[syscall] for syscall in expected if counts[syscall]}
+                {(scenario, syscall): counts[syscall] for syscall in selected if counts[syscall]}
             )
         return call_counts
 

@@ -115,9 +115,9 @@ class FuzzMessageSender:
         if data.startswith((b"ACK", b"SIP/2.0")):
             return
         head = data.partition(b"\r\n\r\n")[0]
-        expected = rb"(?im)^(?:via|v|from|f|to|t|call-id|i|cseq)[ \t]*:.*(?:\r\n[ \t].*)*"
+        header_pattern = rb"(?im)^(?:via|v|from|f|to|t|call-id|i|cseq)[ \t]*:.*(?:\r\n[ \t].*)*"
         status = b"486 Busy Here" if data.startswith(b"INVITE") else b"200 OK"
-        lines = [m[0].rstrip(b"\r\n") for m in re.finditer(expected, head)]
+        lines = [m[0].rstrip(b"\r\n") for m in re.finditer(header_pattern, head)]
         response = b"\r\n".join([b"SIP/2.0 " + status, *lines, b"Content-Length: 0", b"", b""])
         with suppress(OSError):
             self.callee.send(response)

@@ -178,7 +178,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     growth = second_half_growth_by_key(
         reloads.resource_samples, lambda item: item.memory_by_process
     )
-    files = second_half_growth_by_key(
+    fd_growth = second_half_growth_by_key(
         reloads.resource_samples, lambda item: item.open_fds_by_process
     )
     durations = sorted(reloads.reload_durations_s)
@@ -194,7 +194,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         **traffic_report(reloads.traffic),
         **restarts,
         "memory_growth_bytes": growth,
-        "descriptor_growth": files,
+        "descriptor_growth": fd_growth,
         "tracebacks": tracebacks,
         "alive": is_alive,
     }
@@ -208,7 +208,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and count_retransmissions(report) <= args.repetitions
         and not any(restarts.values())
         and max(growth.values(), default=0) < MAX_MEMORY_GROWTH_BYTES
-        and max(files.values(), default=0) < MAX_OPEN_FILE_GROWTH
+        and max(fd_growth.values(), default=0) < MAX_OPEN_FILE_GROWTH
     )
     return report, passed
 

@@ -433,8 +433,8 @@ async def run_phases(
     """Register the phones, run the calls and the outages, and return the results."""
     site_addresses = [(address, 5060) for address in SITE_VIRTUAL_IPS]
     phones = []
-    for index, user in enumerate(users):
-        home_site = index % 2
+    for number, user in enumerate(users):
+        home_site = number % 2
         servers = [site_addresses[home_site], site_addresses[1 - home_site]]
         phones.append(
             CustomerPhone(
@@ -445,7 +445,7 @@ async def run_phases(
         raise ServerFailed("not everybody could register")
 
     def has_all_users():
-        return all(sites.has_registered_users(index, len(phones)) for index in sites.hosts)
+        return all(sites.has_registered_users(number, len(phones)) for number in sites.hosts)
 
     if not await asyncio.to_thread(wait_until, has_all_users, 10.0, 0.1):
         raise ServerFailed("not every node knows everybody")

@@ -148,7 +148,7 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
         else 1.0
     )
     memory = second_half_growth_by_key(samples, lambda item: item.memory_by_process)
-    files = second_half_growth_by_key(samples, lambda item: item.open_fds_by_process)
+    fd_growth = second_half_growth_by_key(samples, lambda item: item.open_fds_by_process)
     metric_growth = second_half_growth_by_key(samples, lambda item: item.metrics)
     averages = {
         name: sum(item.metrics.get(name, 0) for item in second_half) / max(1, len(second_half))
@@ -156,7 +156,7 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     }
     is_flat = {
         "memory": max(memory.values(), default=0) < max(MEGABYTE, MAX_LEAK_BYTES_PER_HOUR * hours),
-        "descriptors": max(files.values(), default=0) < 1,
+        "descriptors": max(fd_growth.values(), default=0) < 1,
         "in_use": all(
             growth <= MAX_RESOURCE_GROWTH_FRACTION * averages[name] + 20
             for name, growth in metric_growth.items()
@@ -164,7 +164,7 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     }
     report = {
         "memory_growth_bytes": memory,
-        "descriptor_growth": files,
+        "descriptor_growth": fd_growth,
         "in_use_growth": metric_growth,
         "in_use_on_average": {name: round(value) for name, value in averages.items()},
         "flat": is_flat,

@@ -273,14 +273,14 @@ def audit_final_counts(
 
 def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    carrier = free_port()
+    carrier_port = free_port()
     policy = POLICY.replace("WAY", POLICY_LINE_BY_CALL_MODE[args.way])
-    media = f"{MEDIA_SERVER_IP}:{carrier}" if args.music else ""
+    media = f"{MEDIA_SERVER_IP}:{carrier_port}" if args.music else ""
     (directory / "policy.py").write_text(policy.replace("MEDIA", media))
-    settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier}")
+    settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier_port}")
     started_at = time.monotonic()
     with Sipherd(directory, settings=settings) as server:
-        test_run = TransferTestRun(args, server, carrier)
+        test_run = TransferTestRun(args, server, carrier_port)
         kill_count = asyncio.run(test_run.run_scenarios())
         actual, expected = audit_final_counts(server, test_run.completed_scenarios)
         tracebacks = server.count_tracebacks()

@@ -250,7 +250,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
     growth = second_half_growth_by_key(
         upgrades.resource_samples, lambda item: item.memory_by_process
     )
-    files = second_half_growth_by_key(
+    fd_growth = second_half_growth_by_key(
         upgrades.resource_samples, lambda item: item.open_fds_by_process
     )
     gaps = sorted(upgrades.longest_response_times_s)
@@ -269,7 +269,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         **traffic_report(upgrades.traffic),
         **statistics,
         "memory_growth_bytes": growth,
-        "descriptor_growth": files,
+        "descriptor_growth": fd_growth,
         "tracebacks": tracebacks,
         "alive": is_alive,
     }
@@ -287,7 +287,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and not statistics["sipherd:receive_drops"]
         and gaps[-1] < args.gap
         and growth.get(supervisor, 0) < MAX_MEMORY_GROWTH_BYTES
-        and files.get(supervisor, 0) < max(args.times, MAX_OPEN_FILE_GROWTH)
+        and fd_growth.get(supervisor, 0) < max(args.times, MAX_OPEN_FILE_GROWTH)
     )
     return report, passed
 

@@ -60,10 +60,8 @@ def create_full_history_file(path: Path, phones: int) -> None:
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Register the phones, run the queries, and return the report and whether it passed."""
-    metrics, control_port = free_port(), free_port()
-    settings = (
-        f'[metrics]\nlisten = "127.0.0.1:{metrics}"\n[control]\nhttp = "127.0.0.1:{control_port}"\n'
-    )
+    metrics_port, control_port = free_port(), free_port()
+    settings = f'[metrics]\nlisten = "127.0.0.1:{metrics_port}"\n[control]\nhttp = "127.0.0.1:{control_port}"\n'
     settings += f"history_bytes = {EVENT_HISTORY_FILE_BYTES}\n"
     server = Sipherd(directory, capacity=args.phones, settings=settings)
     create_full_history_file(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
@@ -80,12 +78,12 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
 
         with ThreadPoolExecutor(args.pages + 3) as threads:
             dumps = threads.submit(repeat, control_port, 0.0, "POST", "/mi", UL_DUMP_REQUEST)
-            scrapes = threads.submit(repeat, metrics, 0.5, "GET", "/metrics")
+            scrapes = threads.submit(repeat, metrics_port, 0.5, "GET", "/metrics")
             pages = [
                 threads.submit(repeat, control_port, 2.0, "GET", f"/?q=u{number}")
                 for number in range(args.pages)
             ]
-            health = threads.submit(repeat, metrics, 0.01, "GET", "/health")
+            health = threads.submit(repeat, metrics_port, 0.01, "GET", "/health")
         health_ms = [item for item, _ in health.result()]
         page_ms = [item for page in pages for item, _ in page.result()]
         history_ms = []

@@ -74,16 +74,16 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
         resources = adopt_inherited_resources(
             config, state, systemd_notifier, config.node.runtime_dir
         )
-        family = adopt_inherited_children(state, specs)
+        children = adopt_inherited_children(state, specs)
     except Exception as error:  # noqa: BLE001 - after any error, the previous version must resume
         reason = str(error) if isinstance(error, SipherdError) else repr(error)
         roll_back_upgrade(reason, systemd_notifier.environment)
     upgrade_state.accept_upgrade_state(state, os.environ)
     resources.tables.process_table.set_version(0, VERSION, PROGRAM_DIRECTORY)
-    resources.log.notice("took over", version=VERSION, children=len(family.slots))
+    resources.log.notice("took over", version=VERSION, children=len(children.slots))
     if state.is_reload_pending:
         os.kill(os.getpid(), signal.SIGHUP)  # blocked until the supervisor polls for signals
-    return _supervise(resources, family)
+    return _supervise(resources, children)
 
 
 def _open_resources(config: Config, systemd_notifier: SystemdNotifier) -> SupervisorResources:
@@ -103,15 +103,15 @@ def _describe_os_error(error: OSError) -> SipherdError:
 
 def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
     try:
-        waiter = SupervisorPoller()
+        poller = SupervisorPoller()
     except OSError as error:
         raise _describe_os_error(error) from None
-    waiter.watch_fd(resources.log_output.pipe.reader, resources.log_output.forward_child_lines)
-    waiter.watch_fd(resources.readiness_pipe[0])
+    poller.watch_fd(resources.log_output.pipe.reader, resources.log_output.forward_child_lines)
+    poller.watch_fd(resources.readiness_pipe[0])
     gc.freeze()  # exclude existing objects from GC, so children keep sharing their pages
     gc.enable()
     priority.raise_priority()
-    return Supervisor(children, resources, RealSystemCalls(waiter)).run()
+    return Supervisor(children, resources, RealSystemCalls(poller)).run()
 
 
 def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState) -> int:

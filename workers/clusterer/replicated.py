@@ -140,12 +140,14 @@ def _create_subscription_adapter(process_context: ChildProcessContext) -> Locati
 
 def create_dialog_adapter(process_context: ChildProcessContext) -> DialogAdapter | None:
     """Return the adapter for dialogs, or None if dialogs are not tracked."""
-    table, members = process_context.tables.dialogs, process_context.tables.profiles
-    if table is None or members is None:
+    table, profile_table = process_context.tables.dialogs, process_context.tables.profiles
+    if table is None or profile_table is None:
         return None
     settings = process_context.config.dialog
     uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
-    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, uses_quotas)
+    profiles = DialogProfiles(
+        profile_table, settings.profiles, settings.profiles_no_value, uses_quotas
+    )
     return DialogAdapter(
         table,
         profiles,

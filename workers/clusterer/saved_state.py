@@ -100,22 +100,24 @@ def load_saved_state(process_context: ChildProcessContext, wall: int) -> Cluster
     epoch, cluster_state = saved.get("epoch"), process_context.tables.cluster
     saved_epoch = epoch if isinstance(epoch, int) and epoch < MAX_START_EPOCH else 0
     last_epoch = 0 if cluster_state is None else cluster_state.clusterer_start_epoch()
-    memory = ClustererSavedState(process_context, file, max(saved_epoch + 1, last_epoch + 1, wall))
+    saved_state = ClustererSavedState(
+        process_context, file, max(saved_epoch + 1, last_epoch + 1, wall)
+    )
     if last_epoch:  # only the clusterer has restarted, not the server
-        memory.persistent_commands = _parse_commands(saved.get("standing"))
+        saved_state.persistent_commands = _parse_commands(saved.get("standing"))
     reached = saved.get("reached")
     if isinstance(reached, list):
-        memory.reachable_peers = [item for item in reached if isinstance(item, int)]
-    memory.table_hash_seeds = read_table_hash_seeds(process_context)
+        saved_state.reachable_peers = [item for item in reached if isinstance(item, int)]
+    saved_state.table_hash_seeds = read_table_hash_seeds(process_context)
     # Tables that were recreated since are empty, whatever was synced before.
-    if saved.get("tables") == memory.table_hash_seeds:
+    if saved.get("tables") == saved_state.table_hash_seeds:
         synced = saved.get("synced")
-        memory.synced_clusters = [item for item in _as_list(synced) if isinstance(item, int)]
+        saved_state.synced_clusters = [item for item in _as_list(synced) if isinstance(item, int)]
     nodes = saved.get("nodes")
     if isinstance(nodes, list) and all(map(_is_node_row, nodes)):
-        memory.node_rows = nodes
-    memory.write()
-    return memory
+        saved_state.node_rows = nodes
+    saved_state.write()
+    return saved_state
 
 
 def read_table_hash_seeds(process_context: ChildProcessContext) -> list[int]:

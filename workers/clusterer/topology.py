@@ -134,10 +134,10 @@ class ClusterTopology:
             table_names=OPENSIPS_CAPABILITY_BY_TABLE,
         )
         was_synced = cluster_settings.id in self.saved_state.synced_clusters
-        members = self.child.tables.profiles
+        profile_table = self.child.tables.profiles
         channel_counters = None
-        if members is not None and cluster_settings.id == gateway_quota_cluster_id(config):
-            channel_counters = GatewayChannelCounters(self.child, members)
+        if profile_table is not None and cluster_settings.id == gateway_quota_cluster_id(config):
+            channel_counters = GatewayChannelCounters(self.child, profile_table)
         cluster = Cluster(
             settings,
             store,

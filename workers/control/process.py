@@ -95,13 +95,16 @@ def _serve_http(
 ) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
     """Start the configured HTTP endpoints for metrics and management commands."""
     http_endpoints: list[HttpEndpoint] = []
-    metrics, commands = process_context.config.metrics.listen, process_context.config.control.http
+    metrics, command_address = (
+        process_context.config.metrics.listen,
+        process_context.config.control.http,
+    )
     if metrics is not None:
         # import prometheus-client and h11 only if they are needed
         from workers.control.metrics import MetricsEndpoint
 
         http_endpoints.append(MetricsEndpoint(process_context, metrics, endpoint.fork_runner))
-    if commands is not None:
+    if command_address is not None:
         from workers.control.http_commands import HttpCommandEndpoint
 
         kind = HttpCommandEndpoint
@@ -112,7 +115,7 @@ def _serve_http(
         http_endpoints.append(
             kind(
                 process_context,
-                commands,
+                command_address,
                 endpoint.handle_request_line,
                 endpoint.commands,
                 endpoint.fork_runner,

@@ -212,15 +212,15 @@ class NodeStatistics:
         wrong.
         """
         table = self._process_context.tables.dialogs
-        watchers = self._process_context.tables.subscriptions
-        if table is None or watchers is None:
+        subscriptions = self._process_context.tables.subscriptions
+        if table is None or subscriptions is None:
             return {}
         early, active = table.count_early_and_active()
         return {
             "dialog:active_dialogs": active,
             "dialog:early_dialogs": early,
             "sipherd:dialog_capacity": table.capacity,
-            "sipherd:subscriptions": watchers.count_aors_and_bindings()[1],
+            "sipherd:subscriptions": subscriptions.count_aors_and_bindings()[1],
         }
 
     def _peer_node_counts(self) -> dict[str, int]:

@@ -137,16 +137,16 @@ class StatusPage:
 
     def _render_headline(self, gateways: list[dict[str, Any]]) -> str:
         problems = [] if self._health.status == 0 else [self._health.reason]
-        for gateway in gateways:
-            name = gateway["name"]
-            if gateway["enabled"] and not gateway["up"]:
-                since = f" since {format_clock_time(gateway['since'])}" if gateway["since"] else ""
-                problems.append(f"gateway {name} is down{since}: {gateway['reason']}")
-            elif gateway["enabled"] and name in self._gateways_rejecting_calls:
+        for item in gateways:
+            name = item["name"]
+            if item["enabled"] and not item["up"]:
+                since = f" since {format_clock_time(item['since'])}" if item["since"] else ""
+                problems.append(f"gateway {name} is down{since}: {item['reason']}")
+            elif item["enabled"] and name in self._gateways_rejecting_calls:
                 problems.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
         if not problems:
             return "<h1>No problems detected.</h1>"
-        first, *others = (escape_html(gateway[:1].upper() + gateway[1:]) for gateway in problems)
+        first, *others = (escape_html(item[:1].upper() + item[1:]) for item in problems)
         other_problems = "".join(f" <small>{problem}.</small>" for problem in others)
         return f"<h1 class=bad>{first}.{other_problems}</h1>"
 
@@ -199,11 +199,11 @@ class StatusPage:
 
         If the event belongs to a call, the time is a link to that call's details.
         """
-        clock_time = format_clock_time(event.last_occurrence_ms // 1_000)
+        time_cell = format_clock_time(event.last_occurrence_ms // 1_000)
         if event.call_id and event.call_id != search_term:
-            clock_time = render_search_link(decode_for_json(event.call_id), clock_time)
+            time_cell = render_search_link(decode_for_json(event.call_id), time_cell)
         description = describe_history_event(self._history, event, search_term, HTML_FORMATTER)
-        return clock_time, description, event.category == EventCategory.FAILURES
+        return time_cell, description, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
         rows = []

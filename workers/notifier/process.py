@@ -53,12 +53,12 @@ TABLES_WATCHED_FOR_CHANGES: Final = (DIALOGS, SUBSCRIPTIONS, LOCATION)
 def run(process_context: ChildProcessContext) -> int:
     """Run the notifier process until it is asked to stop."""
     subscriptions = create_subscription_store(process_context, HybridClock())
-    calls = process_context.tables.dialogs
-    assert calls is not None
+    dialogs = process_context.tables.dialogs
+    assert dialogs is not None
     wakeup_fd = process_context.change_reader_eventfds[NOTIFIER_CHANGE_READER]
     return run_periodic_loop(
         process_context,
-        NotifierProcess(process_context, subscriptions, calls).run_iteration,
+        NotifierProcess(process_context, subscriptions, dialogs).run_iteration,
         wakeup_fd,
     )
 

@@ -118,7 +118,9 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
     if sources is None:
         return None
     counters = process_context.tables.process_table.counters(process_context.process_row)
-    writer = ScriptTableContext(process_context.config.node.id, HybridClock(), wall_ms, counters)
+    table_context = ScriptTableContext(
+        process_context.config.node.id, HybridClock(), wall_ms, counters
+    )
     return SourceBanManager(
         sources,
         TrustedNetworks(settings.trusted),
@@ -129,7 +131,7 @@ def create_ban_manager(process_context: ChildProcessContext) -> SourceBanManager
             BANS_TABLE_NAME,
             process_context.tables.script_tables[BANS_TABLE_NAME],
             WRONG_PASSWORD_WINDOW_S,
-            writer,
+            table_context,
         ),
         settings.wrong_passwords,
     )

@@ -31,14 +31,16 @@ def create_dialog_tracker(
     process_context: ChildProcessContext, clock: HybridClock
 ) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
-    table, members = process_context.tables.dialogs, process_context.tables.profiles
-    if table is None or members is None:
+    table, profile_table = process_context.tables.dialogs, process_context.tables.profiles
+    if table is None or profile_table is None:
         return None
     table.slabs.writer_number = process_context.process_row
     settings = process_context.config.dialog
     rules = dialog_rules_from_config(process_context)
     uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
-    profiles = DialogProfiles(members, settings.profiles, settings.profiles_no_value, uses_quotas)
+    profiles = DialogProfiles(
+        profile_table, settings.profiles, settings.profiles_no_value, uses_quotas
+    )
     counters = process_context.tables.process_table.counters(process_context.process_row)
     return DialogTracker(
         DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster)

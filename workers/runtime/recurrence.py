@@ -128,8 +128,8 @@ def _tokenize_timerec(text: str) -> list[str]:
     tokens: list[str] = []
     token = ""
     for index, character in enumerate(text):
-        zone = character == "/" and "|" not in token and token.strip()[:1].isalpha()
-        if character in "&/!()" and not zone:
+        is_in_zone_name = character == "/" and "|" not in token and token.strip()[:1].isalpha()
+        if character in "&/!()" and not is_in_zone_name:
             tokens += [token, character] if token.strip() else [character]
             token = ""
         else:

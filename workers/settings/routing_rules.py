@@ -47,11 +47,11 @@ def build_script_tables(
     config: Config, files: Mapping[str, ScriptRecordStore], worker: WorkerContext
 ) -> dict[str, ScriptTable]:
     """Build the policy's key-value tables, by name."""
-    writer = ScriptTableContext(
+    table_context = ScriptTableContext(
         config.node.id, worker.version_clock, lambda: worker.wall_ms, worker.counters
     )
     return {
-        name: ScriptTable(name, files[name], table_settings.seconds, writer)
+        name: ScriptTable(name, files[name], table_settings.seconds, table_context)
         for name, table_settings in config.tables.items()
     }
 

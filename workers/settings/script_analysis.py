@@ -207,8 +207,8 @@ class ScriptAnalysis:
             return None
         owner = self.defining_scope(node)
         # a reassigned parameter may hold anything
-        changes = node.id in self._assigned_names.get(owner, ())
-        return None if changes else self.parameter_types.get(owner, {}).get(node.id)
+        is_assigned = node.id in self._assigned_names.get(owner, ())
+        return None if is_assigned else self.parameter_types.get(owner, {}).get(node.id)
 
     def infer_expression_type(self, node: ast.expr) -> type | None:
         """Return an expression's type if it is certain: a policy API class or a built-in type.

@@ -429,16 +429,16 @@ def _find_missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator
 
 def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
     """Yield warnings about media features that the script uses but are not configured."""
-    calls = ScriptAnalysis(script, path)
+    analysis = ScriptAnalysis(script, path)
     risk = (
         "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
         "if `request.came_by_our_route` is true"
-        if calls.uses_named_handlers
+        if analysis.uses_named_handlers
         else "forwards any sender's request to the host in its Request-URI. Authenticate the "
         "sender first, or pass targets"
     )
-    for call in find_open_relays(calls):
-        location = f"{calls.source_file_of_node(call).path}:{call.lineno}"
+    for call in find_open_relays(analysis):
+        location = f"{analysis.source_file_of_node(call).path}:{call.lineno}"
         yield f"warning: possible open relay at {location}: relay() {risk}"
     needs_queue = set(script.on_event) - {"call_started", "call_ended"}
     if needs_queue and not config.control.history_hours and not config.webhook.url:
@@ -448,7 +448,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         yield "on_event() without [dialog] enabled = true misses call_started and call_ended"
     called_names = {
         ast.unparse(call.func).rpartition(".")[2]
-        for call in calls.calls
+        for call in analysis.calls
         # with `music`, a media server plays it
         if all(keyword.arg != "music" for keyword in call.keywords)
     }

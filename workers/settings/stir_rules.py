@@ -43,10 +43,10 @@ def apply_stir_settings(
         start_lookup = start_lookup or partial(
             _start_certificate_download, worker, settings.timeout_seconds
         )
-        credentials = SignerCertificateCache(
+        certificates = SignerCertificateCache(
             start_lookup, es256.create_signature_check, settings.trust_id
         )
-        feature.verifier = VerificationService(credentials, settings.fresh_seconds)
+        feature.verifier = VerificationService(certificates, settings.fresh_seconds)
     worker.features[StirShaken] = feature
 
 

@@ -149,13 +149,13 @@ class Database(MonitoredDatabase):
                 if is_read_only_error(error) and not self._is_opened_read_only:
                     self._apply_read_only_check_result(is_read_only=True)
                     raise ReadOnlyDatabase(self.last_error) from None
-                fault = self._classify_error(error, read_only)
+                error_kind = self._classify_error(error, read_only)
                 self.last_error = database_error_text(error)
-                if fault in EXCEPTION_BY_ERROR_KIND:
+                if error_kind in EXCEPTION_BY_ERROR_KIND:
                     self._roll_back()
-                    raise EXCEPTION_BY_ERROR_KIND[fault](self.last_error) from None
+                    raise EXCEPTION_BY_ERROR_KIND[error_kind](self.last_error) from None
                 if (
-                    fault is DatabaseErrorKind.UNAVAILABLE
+                    error_kind is DatabaseErrorKind.UNAVAILABLE
                     or attempt == MAX_TRANSACTION_ATTEMPTS
                     or time.monotonic() > deadline
                 ):
@@ -274,16 +274,16 @@ class Database(MonitoredDatabase):
         An unknown error counts as an outage for sipherd's own statements, which are known to be
         valid, and as a bad statement for those of a policy.
         """
-        fault = classify_database_error(error)
-        if fault is DatabaseErrorKind.TIMEOUT and not read_only:
+        error_kind = classify_database_error(error)
+        if error_kind is DatabaseErrorKind.TIMEOUT and not read_only:
             return DatabaseErrorKind.CONFLICT
-        if fault is DatabaseErrorKind.UNKNOWN:
+        if error_kind is DatabaseErrorKind.UNKNOWN:
             return (
                 DatabaseErrorKind.STATEMENT
                 if self.runs_policy_sql
                 else DatabaseErrorKind.UNAVAILABLE
             )
-        return fault
+        return error_kind
 
     def _on_statement(self, _: Any, __: Any, statement: str, *___: Any) -> None:
         self._transaction_has_writes |= statement.startswith(SQL_WRITE_KEYWORDS)

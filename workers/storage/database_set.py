@@ -258,18 +258,18 @@ class DatabaseSet:
 
         Each write is identified by a hash of its AoR and version.
         """
-        phones = [
+        mirrors = [
             mirror
             for store in self.active_databases
             for mirror in store.mirrors
             if mirror.table_id == LOCATION
         ]
         rejected = (
-            set.intersection(*(mirror.rejected_write_hashes for mirror in phones))
-            if phones
+            set.intersection(*(mirror.rejected_write_hashes for mirror in mirrors))
+            if mirrors
             else set()
         )
-        for mirror in phones:
+        for mirror in mirrors:
             mirror.rejected_write_hashes = set()
         return rejected
 
@@ -284,10 +284,10 @@ class DatabaseSet:
         the removed contact. For dialogs, one database is enough. No tombstone is kept longer than
         the maximum registration time or the default dialog timeout.
         """
-        settings, versions = self.process_context.config, {}
+        config, versions = self.process_context.config, {}
         for table_id, combine, max_lifetime_s in (
-            (LOCATION, min, settings.max_registration_seconds),
-            (DIALOGS, max, settings.dialog.default_timeout),
+            (LOCATION, min, config.max_registration_seconds),
+            (DIALOGS, max, config.dialog.default_timeout),
         ):
             fully_written_times = [
                 mirrored_table.last_fully_written_at

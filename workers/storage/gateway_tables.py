@@ -351,8 +351,8 @@ def _read_gateway_tables(
     """Read and parse all configured gateway tables, streaming the rules in batches."""
     sets, listeners = configured_tables.gateway_sets, config.listen.by_transport
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
-    configured_names = [name for entries in sets.values() for name in entries.members]
-    is_routed = any(entries.table == DR_GATEWAYS_TABLE for entries in sets.values())
+    configured_names = [name for item in sets.values() for name in item.members]
+    is_routed = any(item.table == DR_GATEWAYS_TABLE for item in sets.values())
     source = _GatewayTableReader(connection)
     carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
@@ -371,16 +371,13 @@ def _read_gateway_tables(
         table = source.actual_table_name(group.table)
         groups[set_name] = reader.parse_gateway_sets(table, source.rows(table))
         if group.table == DR_GATEWAYS_TABLE:
-            names = {entry.name for entries in groups[set_name].values() for entry in entries}
+            names = {entry.name for item in groups[set_name].values() for entry in item}
             metadata["carriers"] = reader.parse_carriers(carriers, names)
             metadata["users"] = reader.parse_user_groups(source.rows("dr_groups"))
             rules = reader.parse_rules(source.rows("dr_rules"), names, metadata["carriers"])
             reader.errors += source.lcr_tables.errors if source.lcr_tables else ()
     loaded_entries = [
-        entry
-        for sets_by_id in groups.values()
-        for entries in sets_by_id.values()
-        for entry in entries
+        entry for sets_by_id in groups.values() for item in sets_by_id.values() for entry in item
     ]
     metadata["later"] = {
         entry.name: entry.extension_fields for entry in loaded_entries if entry.extension_fields

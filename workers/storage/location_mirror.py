@@ -318,12 +318,12 @@ class LocationSqlMirror(SqlMirror):
         refreshed, known_rows, other_keys = plan_location_writes(
             keys, self.table, self.db_state_by_key, self.node_id, self.clock.to_datetime_string
         )
-        group = WriteBatch()
-        group.contact_rows_to_refresh = refreshed
-        group.rows_after_commit_by_key.update(known_rows)
+        batch = WriteBatch()
+        batch.contact_rows_to_refresh = refreshed
+        batch.rows_after_commit_by_key.update(known_rows)
         for key, payload in other_keys:
-            self.add_to_batch(group, key, payload)
-        return group
+            self.add_to_batch(batch, key, payload)
+        return batch
 
     def execute_batch(self, connection: Connection, batch: WriteBatch) -> None:
         """Execute a batch of `location` row changes, starting with the updates for contacts that

@@ -226,11 +226,11 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         """Write these records to the database in one transaction. If the database rejects it, split
         the records in half and retry, to isolate the bad one.
         """
-        group = self.build_write_batch(keys)
-        if not group.rows_after_commit_by_key:
+        batch = self.build_write_batch(keys)
+        if not batch.rows_after_commit_by_key:
             return
         try:
-            self._commit(group)
+            self._commit(batch)
         except SqlStatementRejected:
             middle = len(keys) // 2
             if middle:
@@ -263,10 +263,10 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
     def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
         """Build the write batch that brings the database in line with these records."""
-        group = WriteBatch()
+        batch = WriteBatch()
         for key in keys:
-            self.add_to_batch(group, key, self.table.read_with_commit_stamp(key)[0])
-        return group
+            self.add_to_batch(batch, key, self.table.read_with_commit_stamp(key)[0])
+        return batch
 
     def add_to_batch(self, batch: WriteBatch, key: bytes, payload: bytes | None) -> None:
         """Add to `batch` the SQL upserts and deletes that bring the database up to date with one

@@ -96,10 +96,10 @@ def _registration_lifetime_from_row_s(row: Any) -> int:
     row is invalid.
     """
     try:
-        changed = row.last_modified
-        if isinstance(changed, str):
-            changed = datetime.fromisoformat(changed)
-        return int(row.expires) - int(changed.replace(tzinfo=UTC).timestamp())
+        modified = row.last_modified
+        if isinstance(modified, str):
+            modified = datetime.fromisoformat(modified)
+        return int(row.expires) - int(modified.replace(tzinfo=UTC).timestamp())
     except (ValueError, TypeError, AttributeError):
         return 0
 

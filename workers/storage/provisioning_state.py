@@ -157,7 +157,7 @@ class ProvisioningSyncState:
         ):
             return {}
         # if this scan fails, the next one runs unconditionally
-        traces, self._last_database_write_marker = self._last_database_write_marker, None
+        marker, self._last_database_write_marker = self._last_database_write_marker, None
         for name in self.record_index.tables:
             try:
                 self._scan_table(name, now_ms)
@@ -169,7 +169,7 @@ class ProvisioningSyncState:
                 self.errors.pop((name, 0), None)
         # changes may be newer than the token, and undoing them would then go unnoticed
         if not self._unreported_changes:
-            self._last_database_write_marker = traces
+            self._last_database_write_marker = marker
         return self._pop_unreported_changes()
 
     def _pop_unreported_changes(self) -> ChangedKeysByTable:

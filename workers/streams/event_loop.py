@@ -179,11 +179,11 @@ class StreamLoop(OpenConnections):
         for _ in range(ACCEPTS_PER_ITERATION):
             if self.connection_limiter.is_at_handshake_limit:
                 return
-            caller = accept_connection(listener.fd)
-            if caller is None:
+            accepted = accept_connection(listener.fd)
+            if accepted is None:
                 return
-            peer = uncached_address(caller[1])
-            connection = self.add_connection(caller[0], listener, peer, is_outbound=False)
+            peer = uncached_address(accepted[1])
+            connection = self.add_connection(accepted[0], listener, peer, is_outbound=False)
             if connection is not None:
                 connection.state = self.handshaker.start_inbound_handshake(connection, listener)
                 if connection.state != STATE_OPEN:
@@ -281,9 +281,9 @@ class StreamLoop(OpenConnections):
         messages = connection.extract_messages(data)
         for message in messages:
             self._on_message(connection, message)
-        fault = connection.framing_error()
-        if fault is not None:
-            self._on_framing_error(connection, fault)
+        error = connection.framing_error()
+        if error is not None:
+            self._on_framing_error(connection, error)
         elif not connection.partial_message_bytes():
             connection.partial_message_since = 0.0
         elif messages or not connection.partial_message_since:  # a new partial message has started

@@ -90,10 +90,10 @@ class StreamsProcess:
     def reload_certificates(self) -> None:
         """Update the certificate expiry gauge and load changed certificates if they are valid."""
         self.update_cert_days_left()
-        changed = stat_tls_files(self.process_context.config)
-        if changed == self.tls_file_states:
+        file_states = stat_tls_files(self.process_context.config)
+        if file_states == self.tls_file_states:
             return
-        self.tls_file_states = changed
+        self.tls_file_states = file_states
         try:
             self.loop.handshaker = self.build_handshaker(self.process_context)
         except (SipherdError, OSError) as error:

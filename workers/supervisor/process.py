@@ -181,12 +181,12 @@ class Supervisor:
         self.log = resources.log
         self.slots = children.slots
         # inherited from the previous version in an upgrade
-        runs = any(slot.pid for slot in self.slots)
+        has_children = any(slot.pid for slot in self.slots)
         self.lifecycle = (
             SupervisorState(
                 SupervisorStage.RUNNING, last_announced_lifecycle_stage=SupervisorStage.RUNNING
             )
-            if runs
+            if has_children
             else SupervisorState()
         )
         self._system_calls = system

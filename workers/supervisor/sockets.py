@@ -51,11 +51,11 @@ class ReuseportSocketGroup:
     def bind(self) -> None:
         """Bind the sockets that are not bound yet."""
         for fd in self.fds[self.bound_socket_count :]:
-            member = socket.socket(fileno=fd)
+            sock = socket.socket(fileno=fd)
             try:
-                member.bind((self.endpoint.host, self.endpoint.port))
+                sock.bind((self.endpoint.host, self.endpoint.port))
             finally:
-                member.detach()
+                sock.detach()
             self.bound_socket_count += 1
 
     def close_unbound(self) -> None:
@@ -99,19 +99,19 @@ def adopt_inherited_socket_group(endpoint: Endpoint, fds: Sequence[int]) -> Reus
     """Build a `ReuseportSocketGroup` from descriptors inherited in an upgrade."""
     granted_bytes = 0
     for fd in fds:
-        with _adopt_socket(os.dup(fd), endpoint) as member:
-            granted_bytes = member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
+        with _adopt_socket(os.dup(fd), endpoint) as sock:
+            granted_bytes = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
     return ReuseportSocketGroup(endpoint, list(fds), granted_bytes, len(fds))
 
 
 def _adopt_socket(fd: int, endpoint: Endpoint) -> socket.socket:
     """Wrap an inherited descriptor; raise `SocketError` unless it is bound to `endpoint`."""
-    member = socket.socket(fileno=fd)
+    sock = socket.socket(fileno=fd)
     address = endpoint.host, endpoint.port
-    if member.type == socket.SOCK_DGRAM and member.getsockname()[:2] == address:
-        member.setblocking(False)
-        return member
-    member.detach()
+    if sock.type == socket.SOCK_DGRAM and sock.getsockname()[:2] == address:
+        sock.setblocking(False)
+        return sock
+    sock.detach()
     raise SocketError(f"inherited descriptor {fd} is not the socket for udp {endpoint}.")
 
 
@@ -154,22 +154,22 @@ def _check_address_free(endpoint: Endpoint) -> None:
 
 
 def _open_bound_socket(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
-    member = _create_reuseport_socket(endpoint, receive_buffer)
+    sock = _create_reuseport_socket(endpoint, receive_buffer)
     try:
-        member.bind((endpoint.host, endpoint.port))
+        sock.bind((endpoint.host, endpoint.port))
     except OSError:
-        member.close()
+        sock.close()
         raise
-    return member
+    return sock
 
 
 def _create_reuseport_socket(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
     """Create an unbound, non-blocking UDP socket with SO_REUSEPORT."""
-    member = create_freebind_socket(endpoint, socket.SOCK_DGRAM)
-    member.setblocking(False)
-    member.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    _set_receive_buffer(member, receive_buffer)
-    return member
+    sock = create_freebind_socket(endpoint, socket.SOCK_DGRAM)
+    sock.setblocking(False)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    _set_receive_buffer(sock, receive_buffer)
+    return sock
 
 
 def _set_receive_buffer(sock: socket.socket, size: int) -> None:

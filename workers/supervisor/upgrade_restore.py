@@ -225,12 +225,14 @@ def adopt_inherited_children(
 
     Records are added for the kinds of process that are new in this version.
     """
-    kinds = {spec.role: spec for spec in specs}
-    if unknown := {child.role for child in upgrade_state.children} - kinds.keys():
+    spec_by_role = {spec.role: spec for spec in specs}
+    if unknown := {child.role for child in upgrade_state.children} - spec_by_role.keys():
         raise SipherdError(
             f"this version has no {unknown.pop()} process: restart the server instead"
         )
-    slots = [_restore_child_slot(child, kinds[child.role]) for child in upgrade_state.children]
+    slots = [
+        _restore_child_slot(child, spec_by_role[child.role]) for child in upgrade_state.children
+    ]
     row = max(slot.row for slot in slots if not slot.generation)
     known_roles = {slot.spec.role for slot in slots}
     added = [

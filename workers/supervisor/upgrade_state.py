@@ -202,11 +202,11 @@ class UpgradeState(UpgradeStateModel):
             raise SipherdError(
                 "the running version has incompatible counters: restart the server instead"
             )
-        kinds = self.fds_to_keep_open()
-        all_fds = [*chain(*kinds.values())]
+        fds_by_type = self.fds_to_keep_open()
+        all_fds = [*chain(*fds_by_type.values())]
         if len(set(all_fds)) != len(all_fds):
             raise SipherdError("the upgrade state lists a file descriptor twice")
-        for kind, fds in kinds.items():
+        for kind, fds in fds_by_type.items():
             for fd in fds:
                 link_target = _fd_link_target(fd)
                 if not link_target.startswith(kind):

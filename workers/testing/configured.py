@@ -101,8 +101,10 @@ def apply_config(
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
-    runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0)
-    jobs = PeriodicJobs(fake_worker.worker, runs, lambda row: True, lambda tag: True)
+    coordinator = PeriodicTaskCoordinator(
+        NamedSharedIntegers.create(None, 2 * MAX_PERIODIC_JOBS), 0
+    )
+    jobs = PeriodicJobs(fake_worker.worker, coordinator, lambda row: True, lambda tag: True)
     jobs.set_jobs(fake_worker.script.periodic_tasks)
     if fake_worker.script.periodic_tasks:
         PeriodicTaskTimer(fake_worker.worker, jobs).on_timer(0, fake_worker.now)

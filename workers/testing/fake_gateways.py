@@ -78,8 +78,8 @@ class FakeGateways:
         tracker = self._fake_worker.worker.dialog_tracker
         if tracker is None:
             raise SipherdError("counting calls needs profiles=[...]")
-        members, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
-        members.store_peer_count(
+        profile_table, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
+        profile_table.store_peer_count(
             GATEWAY_CALLS_PROFILE + b"\0" + name.encode(),
             OTHER_NODE_ID,
             1,

@@ -230,12 +230,12 @@ class AnycastRouter:
         if tracker is None:
             return 0
         message = parse(request)
-        match = tracker.match_invite(message, message.branch)
-        if match is None:
-            match = tracker.match_dialog(message)
-            if match is not None and _is_initial_ack(message, match):
+        dialog = tracker.match_invite(message, message.branch)
+        if dialog is None:
+            dialog = tracker.match_dialog(message)
+            if dialog is not None and _is_initial_ack(message, dialog):
                 return 0
-        if match is None:
+        if dialog is None:
             node = (
                 self.owner_node_by_pending_invite.get(stored_request_key(message), 0)
                 if self.owner_node_by_pending_invite
@@ -244,9 +244,9 @@ class AnycastRouter:
             return node or (
                 OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0
             )
-        by_owner = match.state in (DialogState.EARLY, DialogState.DELETED)
+        by_owner = dialog.state in (DialogState.EARLY, DialogState.DELETED)
         return get_u16(
-            match.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET
+            dialog.encoded_record, OWNER_NODE_OFFSET if by_owner else DIALOG_ID_NODE_OFFSET
         )
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:

@@ -84,12 +84,12 @@ class ListenerSelector:
             self._local_addresses = self._read_local_addresses()
             self._listener_bitmask_by_destination.clear()
             self._cache_expires_at = now + KERNEL_ROUTE_CACHE_TTL_S
-        cached = self._listener_bitmask_by_destination.get(address.host)
-        if cached is None:
-            cached = self._listener_bitmask_by_destination[address.host] = (
+        bitmask = self._listener_bitmask_by_destination.get(address.host)
+        if bitmask is None:
+            bitmask = self._listener_bitmask_by_destination[address.host] = (
                 self._listeners_for_kernel_route(self._query_kernel_route(address.host))
             )
-        return cached
+        return bitmask
 
     def _listeners_for_kernel_route(self, route: KernelRoute) -> int:
         local_addresses = self._local_addresses

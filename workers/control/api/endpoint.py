@@ -105,9 +105,9 @@ class ApiEndpoint(HttpCommandEndpoint):
             problem = Problem(
                 plain_response.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")]
             )
-        reply = _json_response(plain_response.status, orjson.dumps(problem.document()))
-        headers = {**dict(reply.headers), **dict(plain_response.headers)}
-        return reply._replace(headers=tuple(headers.items()), must_discard_request_body=True)
+        response = _json_response(plain_response.status, orjson.dumps(problem.document()))
+        headers = {**dict(response.headers), **dict(plain_response.headers)}
+        return response._replace(headers=tuple(headers.items()), must_discard_request_body=True)
 
     async def respond(self, request: h11.Request, body: bytes) -> HttpResponse:
         """Return the response to a complete request that `check_request` has accepted."""

@@ -107,9 +107,11 @@ class ScriptTableCommands(CommandGroup):
         if settings is None:
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
         counters = process_context.tables.process_table.counters(process_context.process_row)
-        writer = ScriptTableContext(process_context.config.node.id, self._clock, wall_ms, counters)
+        table_context = ScriptTableContext(
+            process_context.config.node.id, self._clock, wall_ms, counters
+        )
         return ScriptTable(
-            name, process_context.tables.script_tables[name], settings.seconds, writer
+            name, process_context.tables.script_tables[name], settings.seconds, table_context
         )
 
 
