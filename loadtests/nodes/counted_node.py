@@ -116,10 +116,10 @@ class NodeBenchmark(WorkerBenchmark):
             "config_reload_state": SharedConfigReloadState(),
             "policy_bytecode": compile_script(config.routing.script),
         }
-        self.child = ChildProcessContext(
+        self.process_context = ChildProcessContext(
             lambda: None, process_row=WORKER_PROCESS_TABLE_INDEX, **common_fields
         )
-        self.udp = process.UdpWorker(self.child)
+        self.udp = process.UdpWorker(self.process_context)
         timekeeper = ChildProcessContext(
             lambda: None, process_row=TIMEKEEPER_PROCESS_TABLE_INDEX, **common_fields
         )
@@ -252,14 +252,14 @@ class NodeBenchmark(WorkerBenchmark):
 
     def _respond_to_queries(self) -> bool:
         """Answer the worker's database queries; return True if there were any."""
-        messages = self.child.tables.storage_queries.pop_batch(1_000)
+        messages = self.process_context.tables.storage_queries.pop_batch(1_000)
         for message in messages:
             query = queries.decode_storage_query(message[3])
             result = queries.QueryResultPart(
                 query.query_id, 0, False, _result_rows_for_query(query, self.callee_hostport)
             )
             encoded = queries.encode_result_part(result)
-            send_internal_message(self.child, 0, InternalMessage.STORAGE_RESULT, encoded)
+            send_internal_message(self.process_context, 0, InternalMessage.STORAGE_RESULT, encoded)
         return bool(messages)
 
     def _respond_to_http_lookups(self) -> bool:
@@ -267,7 +267,7 @@ class NodeBenchmark(WorkerBenchmark):
         messages = self.lookups.pop_messages(1_000)
         for request in map(HttpLookupRequest.decode, messages):
             result = encode_http_result(request.lookup_id, 200, 0, self.callee_hostport.encode())
-            send_internal_message(self.child, 0, InternalMessage.HTTP_RESULT, result)
+            send_internal_message(self.process_context, 0, InternalMessage.HTTP_RESULT, result)
         return bool(messages)
 
     def _respond_to_rtpengine(self) -> bool:
@@ -294,7 +294,7 @@ class NodeBenchmark(WorkerBenchmark):
     def expire_calls(self) -> None:
         """Advance time until the transactions expire and the CDRs and the history are written."""
         super().expire_calls()
-        if not self.child.config.dialog.enabled:
+        if not self.process_context.config.dialog.enabled:
             return
         cdrs_before = self._count_cdrs()
         self._run_timekeeper()

@@ -30,11 +30,11 @@ def build_boot_script(binary: Path) -> str:
     return BOOT_SCRIPT_TEMPLATE.format(binary=binary, failover=SHIPPED_CONFIG_PATH.parent)
 
 
-def build_keepalived_config(virtual: str = VIRTUAL_IP, router: int = 77) -> str:
+def build_keepalived_config(virtual_ip: str = VIRTUAL_IP, router: int = 77) -> str:
     """Return the shipped keepalived configuration with the test's virtual IP and router ID."""
     text = SHIPPED_CONFIG_PATH.read_text()
     for shipped, replacement in (
-        ("10.0.0.10", virtual),
+        ("10.0.0.10", virtual_ip),
         ("virtual_router_id 77", f"virtual_router_id {router}"),
     ):
         assert shipped in text, shipped

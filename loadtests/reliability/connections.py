@@ -175,7 +175,7 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
         # measure after the first reload, whose memory is never freed
         memory_before = memory_before or stream_process_memory_bytes(server)
     elapsed_s = time.monotonic() - started_at
-    cpu_before = processes.tree_cpu_seconds(server.pid) - cpu_before
+    cpu_s = processes.tree_cpu_seconds(server.pid) - cpu_before
     memory_after = stream_process_memory_bytes(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
     await wait_for_count(server, partial(read_counter, "upgrades"), 1)
@@ -188,7 +188,7 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
         "connections": args.phones,
         "reloads": number,
         "ms_per_reload": round(1_000 * elapsed_s / number),
-        "processor_ms_per_reload": round(1_000 * cpu_before / number),
+        "processor_ms_per_reload": round(1_000 * cpu_s / number),
         "closed": closed_count,
         "answered_after_upgrade": len(response_times),
         "bytes_per_phone": idle_memory // args.phones,

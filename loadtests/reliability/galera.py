@@ -238,7 +238,7 @@ class ConflictingRegistrants:
         self.status_counts: Counter[int] = Counter()
         # (user, server) -> last CSeq that got a 200
         self.confirmed_cseqs: dict[tuple[str, str], int] = {}
-        self.last_response_at = self.longest_outage_s = 0.0
+        self.outage_s = self.longest_outage_s = 0.0
 
     def register_all_once(self) -> None:
         """Register all users at all servers at once and record the 200 responses."""
@@ -265,8 +265,8 @@ class ConflictingRegistrants:
         if pending_count:
             self.status_counts[0] += pending_count
         elapsed_s = time.monotonic() - started_at
-        self.last_response_at = 0.0 if any_confirmed else self.last_response_at + elapsed_s
-        self.longest_outage_s = max(self.longest_outage_s, self.last_response_at)
+        self.outage_s = 0.0 if any_confirmed else self.outage_s + elapsed_s
+        self.longest_outage_s = max(self.longest_outage_s, self.outage_s)
 
     def run(self, seconds: float) -> int:
         """Re-register all users repeatedly for `seconds`, and return the number of repetitions."""

@@ -200,7 +200,7 @@ class TwoSiteDeployment:
                 )
                 host.disk_dir.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
                 text = keepalived.build_keepalived_config(
-                    virtual=SITE_VIRTUAL_IPS[site], router=site + 1
+                    virtual_ip=SITE_VIRTUAL_IPS[site], router=site + 1
                 )
                 host.disk_dir.joinpath("keepalived.conf").write_text(text)
                 copy(path, host.disk_dir)
@@ -304,30 +304,30 @@ class SiteMonitor:
 
     def reset_measurements(self) -> None:
         """Reset the measurements."""
-        self.silence = self.slowest = 0.0
-        self.calls = self.lost = 0
-        self.answered_at = time.monotonic()
+        self.longest_gap_s = self.slowest_answer_s = 0.0
+        self.calls = self.lost_calls = 0
+        self.last_response_at = time.monotonic()
 
     def results(self) -> dict[str, Any]:
         """Return the measurements since the last reset."""
         return {
-            "silence_s": round(self.silence, 2),
+            "silence_s": round(self.longest_gap_s, 2),
             "calls": self.calls,
-            "calls_lost": self.lost,
-            "slowest_answer_s": round(self.slowest, 2),
+            "calls_lost": self.lost_calls,
+            "slowest_answer_s": round(self.slowest_answer_s, 2),
         }
 
     async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
         """Send 20 OPTIONS pings per second and record the longest gap between responses."""
         phone_socket.default_handler = self.on_ping_response
-        self.answered_at = time.monotonic()
+        self.last_response_at = time.monotonic()
         for number in range(1_000_000):
             phone_socket.send_options_ping(f"p{number}")
             await asyncio.sleep(0.05)
-            self.silence = max(self.silence, time.monotonic() - self.answered_at)
+            self.longest_gap_s = max(self.longest_gap_s, time.monotonic() - self.last_response_at)
 
     def on_ping_response(self, _: object) -> None:
-        self.answered_at = time.monotonic()
+        self.last_response_at = time.monotonic()
 
     async def keep_calling(self) -> None:
         """Make calls one after the other and count the failures."""
@@ -335,9 +335,9 @@ class SiteMonitor:
             caller, callee = (self.phones[(number + n) % len(self.phones)] for n in range(2))
             started_at = time.monotonic()
             status, call = await caller.call(callee.user)
-            self.slowest = max(self.slowest, time.monotonic() - started_at)
+            self.slowest_answer_s = max(self.slowest_answer_s, time.monotonic() - started_at)
             self.calls += 1
-            self.lost += status != 200 or await call.send_request("BYE") != 200
+            self.lost_calls += status != 200 or await call.send_request("BYE") != 200
             await asyncio.sleep(0.05)
 
 

@@ -61,7 +61,8 @@ def create_full_history_file(path: Path, phones: int) -> None:
 def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
     """Register the phones, run the queries, and return the report and whether it passed."""
     metrics_port, control_port = free_port(), free_port()
-    settings = f'[metrics]\nlisten = "127.0.0.1:{metrics_port}"\n[control]\nhttp = "127.0.0.1:{control_port}"\n'
+    settings = f'[metrics]\nlisten = "127.0.0.1:{metrics_port}"\n'
+    settings += f'[control]\nhttp = "127.0.0.1:{control_port}"\n'
     settings += f"history_bytes = {EVENT_HISTORY_FILE_BYTES}\n"
     server = Sipherd(directory, capacity=args.phones, settings=settings)
     create_full_history_file(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)

@@ -98,7 +98,7 @@ def run_command(argv: list[str]) -> int | None:
     args, extra_args = _build_main_parser(subcommands or COMMANDS).parse_known_args(argv)
     values = vars(args)
     parser: ArgumentParser = values.pop("parser")
-    handler: Callable[..., int | None] | None = values.pop("work", None)
+    handler: Callable[..., int | None] | None = values.pop("handler", None)
     if handler is None:
         parser.print_help(sys.stderr)
         return EXIT_USAGE
@@ -135,7 +135,7 @@ def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
         group_help = command.handler.__doc__ or ""
         summary = group_help.partition("\n")[0].partition(". ")[0].removesuffix(".")
         parser = _make_parser(groups[group].add_parser, group_help, name=name, help=f"{summary}.")
-        parser.set_defaults(work=command.handler)
+        parser.set_defaults(handler=command.handler)
         for names, options in command.arguments:
             parser.add_argument(*names, **options)
         if command.free_args_usage:

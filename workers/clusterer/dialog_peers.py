@@ -68,10 +68,10 @@ class DialogPeerPublisher:
             PEERS_HEARTBEAT_LATE if is_late and state == PEERS_IN_SYNC else state
         )
         if all(watch.has_all_peer_changes for watch in self._peer_watches):
-            previous_state = min(
+            replicated_ms = min(
                 self._replicated_until_ms(watch.cluster, wall) for watch in self._peer_watches
             )
-            PeerSyncTimes(tables.dialogs).on_synced(wall, previous_state, self._peers_hash)
+            PeerSyncTimes(tables.dialogs).on_synced(wall, replicated_ms, self._peers_hash)
         clock = SteadyClock(tables.dialogs)
         clock.advance(
             self._peer_watches[0].steady_clock_lag_ms(

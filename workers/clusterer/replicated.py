@@ -162,11 +162,13 @@ ADAPTER_FACTORY_BY_TABLE: Final[
     table_ids.LOCATION: RegistrationAdapter,
     table_ids.DIALOGS: create_dialog_adapter,
     table_ids.SUBSCRIPTIONS: _create_subscription_adapter,
-    table_ids.STORED_REQUESTS: lambda child: LocationAdapter(
-        child.tables.stored_requests, table_ids.STORED_REQUESTS
+    table_ids.STORED_REQUESTS: lambda process_context: LocationAdapter(
+        process_context.tables.stored_requests, table_ids.STORED_REQUESTS
     ),
     table_ids.SCRIPT_TABLES: create_script_table_adapter,
-    table_ids.GATEWAY_STATES: lambda child: GatewayStateAdapter(child.tables.destinations),
+    table_ids.GATEWAY_STATES: lambda process_context: GatewayStateAdapter(
+        process_context.tables.destinations
+    ),
 }
 
 

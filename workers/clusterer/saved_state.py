@@ -47,7 +47,7 @@ class ClustererSavedState:
     restart.
     """
 
-    child: ChildProcessContext
+    process_context: ChildProcessContext
     file: Path
     epoch: int
     table_hash_seeds: list[int] = field(default_factory=list)
@@ -64,7 +64,7 @@ class ClustererSavedState:
             self._write_atomically()
         except OSError as error:
             if not self.write_error:
-                self.child.log.error(
+                self.process_context.log.error(
                     "cannot write cluster state file", file=self.file, reason=error
                 )
             self.write_error = str(error)

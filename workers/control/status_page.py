@@ -137,12 +137,12 @@ class StatusPage:
 
     def _render_headline(self, gateways: list[dict[str, Any]]) -> str:
         problems = [] if self._health.status == 0 else [self._health.reason]
-        for item in gateways:
-            name = item["name"]
-            if item["enabled"] and not item["up"]:
-                since = f" since {format_clock_time(item['since'])}" if item["since"] else ""
-                problems.append(f"gateway {name} is down{since}: {item['reason']}")
-            elif item["enabled"] and name in self._gateways_rejecting_calls:
+        for gateway in gateways:
+            name = gateway["name"]
+            if gateway["enabled"] and not gateway["up"]:
+                since = f" since {format_clock_time(gateway['since'])}" if gateway["since"] else ""
+                problems.append(f"gateway {name} is down{since}: {gateway['reason']}")
+            elif gateway["enabled"] and name in self._gateways_rejecting_calls:
                 problems.append(f"gateway {name} {self._gateways_rejecting_calls[name]}")
         if not problems:
             return "<h1>No problems detected.</h1>"

@@ -142,10 +142,7 @@ def build_gateway_set_definitions(
     extra_fields = table_data.get("later", {})
     has_tables = any(gateway_set.table for gateway_set in sets.values())
     configured_gateways = [
-        gateway_set
-        for group in sets.values()
-        if has_tables
-        for gateway_set in group.members.items()
+        item for gateway_set in sets.values() if has_tables for item in gateway_set.members.items()
     ]
     accounts = {
         name: carrier_account_settings(build_gateway_entry(name, member))

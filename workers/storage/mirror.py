@@ -245,17 +245,17 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         This time the text is escaped to ASCII and each row is written separately. A row that is
         rejected again is retried when the record next changes.
         """
-        group = self.build_write_batch([key])
-        group.rows_to_upsert = [self.escape_row_to_ascii(row) for row in group.rows_to_upsert]
+        batch = self.build_write_batch([key])
+        batch.rows_to_upsert = [self.escape_row_to_ascii(row) for row in batch.rows_to_upsert]
         is_complete = True
-        for batch in group.split_by_row(self.replacement_rows_by_deleted_id(group)):
+        for row_batch in batch.split_by_row(self.replacement_rows_by_deleted_id(batch)):
             try:
-                self._commit(batch)
+                self._commit(row_batch)
             except SqlStatementRejected as error:
                 is_complete = False
-                self.on_write_rejected(key, batch, error)
+                self.on_write_rejected(key, row_batch, error)
         if is_complete:
-            self._remember_written_rows(group)
+            self._remember_written_rows(batch)
 
     def on_write_rejected(self, key: bytes, batch: WriteBatch, error: SqlStatementRejected) -> None:
         """Log and count a row of the record `key` that the database has rejected."""

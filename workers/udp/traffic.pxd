@@ -13,13 +13,13 @@ cdef int MESSAGE_CLASS_COUNT, COLUMNS_PER_HISTOGRAM, HISTOGRAM_BUCKET_COUNT, OTH
 cdef int OTHER_REQUEST_MESSAGE_CLASS
 cdef int RESPONSE_MESSAGE_CLASS, POSSIBLE_BYTE_VALUES
 cdef int MAX_METHOD_NAME_BYTES
-cdef int FIRST_OF[256]
-cdef int FIRST[14]
-cdef int SECOND[14]
-cdef int THIRD[14]
-cdef int LENGTH[14]
-cdef int CLASS_OF[15]
-cdef long long ENDS_US[14]
+cdef int METHOD_BY_FIRST_BYTE[256]
+cdef int FIRST_BYTES[14]
+cdef int SECOND_BYTES[14]
+cdef int THIRD_BYTES[14]
+cdef int NAME_LENGTHS[14]
+cdef int CLASS_BY_METHOD[15]
+cdef long long BUCKET_BOUNDS_US[14]
 
 @cython.locals(p=Bytes, index=int)
 cpdef int method_index(bytes data) except -1

@@ -30,29 +30,30 @@ RESPONSE_MESSAGE_CLASS = measures.HISTOGRAM_MESSAGE_CLASSES.index("response")
 MAX_METHOD_NAME_BYTES = 12  # longest method name in bytes, plus a margin
 POSSIBLE_BYTE_VALUES = 256
 if not cython.compiled:
-    FIRST_OF, LENGTH = [OTHER_METHOD_INDEX] * POSSIBLE_BYTE_VALUES, [0] * OTHER_METHOD_INDEX
-    FIRST, SECOND, THIRD = (
-        [0] * OTHER_METHOD_INDEX,
-        [0] * OTHER_METHOD_INDEX,
-        [0] * OTHER_METHOD_INDEX,
-    )
-    CLASS_OF, ENDS_US = (
-        [OTHER_REQUEST_MESSAGE_CLASS] * (OTHER_METHOD_INDEX + 1),
-        [0] * HISTOGRAM_BUCKET_COUNT,
-    )
+    METHOD_BY_FIRST_BYTE = [OTHER_METHOD_INDEX] * POSSIBLE_BYTE_VALUES
+    NAME_LENGTHS = [0] * OTHER_METHOD_INDEX
+    FIRST_BYTES = [0] * OTHER_METHOD_INDEX
+    SECOND_BYTES = [0] * OTHER_METHOD_INDEX
+    THIRD_BYTES = [0] * OTHER_METHOD_INDEX
+    CLASS_BY_METHOD = [OTHER_REQUEST_MESSAGE_CLASS] * (OTHER_METHOD_INDEX + 1)
+    BUCKET_BOUNDS_US = [0] * HISTOGRAM_BUCKET_COUNT
 for byte in range(POSSIBLE_BYTE_VALUES):
-    FIRST_OF[byte] = OTHER_METHOD_INDEX
-for place in range(OTHER_METHOD_INDEX - 1, -1, -1):
-    word = measures.COUNTED_SIP_METHODS[place].encode()
-    FIRST_OF[word[0]], LENGTH[place] = place, len(word)
-    FIRST[place], SECOND[place], THIRD[place] = word[0], word[1], word[2]
-for place, method in enumerate(measures.COUNTED_SIP_METHODS):
-    known = method in measures.HISTOGRAM_MESSAGE_CLASSES
-    CLASS_OF[place] = (
-        measures.HISTOGRAM_MESSAGE_CLASSES.index(method) if known else OTHER_REQUEST_MESSAGE_CLASS
+    METHOD_BY_FIRST_BYTE[byte] = OTHER_METHOD_INDEX
+for position in range(OTHER_METHOD_INDEX - 1, -1, -1):
+    name = measures.COUNTED_SIP_METHODS[position].encode()
+    METHOD_BY_FIRST_BYTE[name[0]], NAME_LENGTHS[position] = position, len(name)
+    FIRST_BYTES[position] = name[0]
+    SECOND_BYTES[position] = name[1]
+    THIRD_BYTES[position] = name[2]
+for position, method in enumerate(measures.COUNTED_SIP_METHODS):
+    has_own_class = method in measures.HISTOGRAM_MESSAGE_CLASSES
+    CLASS_BY_METHOD[position] = (
+        measures.HISTOGRAM_MESSAGE_CLASSES.index(method)
+        if has_own_class
+        else OTHER_REQUEST_MESSAGE_CLASS
     )
-for place, end_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
-    ENDS_US[place] = end_us
+for position, bound_us in enumerate(measures.HISTOGRAM_BUCKET_BOUNDS_US):
+    BUCKET_BOUNDS_US[position] = bound_us
 
 
 def method_index(data: bytes) -> int:
@@ -63,9 +64,13 @@ def method_index(data: bytes) -> int:
     p = data
     if len(data) < MAX_METHOD_NAME_BYTES:
         return OTHER_METHOD_INDEX
-    index = FIRST_OF[p[0]]
-    while index < OTHER_METHOD_INDEX and FIRST[index] == p[0]:
-        if p[1] == SECOND[index] and p[2] == THIRD[index] and p[LENGTH[index]] == ord(" "):
+    index = METHOD_BY_FIRST_BYTE[p[0]]
+    while index < OTHER_METHOD_INDEX and FIRST_BYTES[index] == p[0]:
+        if (
+            p[1] == SECOND_BYTES[index]
+            and p[2] == THIRD_BYTES[index]
+            and p[NAME_LENGTHS[index]] == ord(" ")
+        ):
             return index
         index += 1
     return OTHER_METHOD_INDEX
@@ -85,7 +90,7 @@ def status_code_of(data: bytes) -> int:
 def histogram_bucket(time_us: int) -> int:
     """Return the histogram bucket for a duration in microseconds."""
     bucket = 0
-    while bucket < HISTOGRAM_BUCKET_COUNT - 1 and time_us > ENDS_US[bucket]:
+    while bucket < HISTOGRAM_BUCKET_COUNT - 1 and time_us > BUCKET_BOUNDS_US[bucket]:
         bucket += 1
     return bucket
 
@@ -113,7 +118,7 @@ class TrafficStats:
             elif listener != INTERNAL_MESSAGE_LISTENER_ID:
                 method = method_index(data)
                 self.counters.add(RECEIVED_METHOD_COUNTER_OFFSET + method, 1)
-                self.received_count_by_message_class[CLASS_OF[method]] += 1
+                self.received_count_by_message_class[CLASS_BY_METHOD[method]] += 1
         if self.tap is not None:
             self.tap.trace_received(batch)
 
