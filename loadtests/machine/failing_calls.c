@@ -1,6 +1,6 @@
 /* LD_PRELOAD library that makes the n-th call of a libc function fail in selected processes.
  *
- * FAILING_CALLS_FILE names a file that contains `struct orders`, which selects the call and the
+ * FAILING_CALLS_FILE names a file that contains `struct plan`, which selects the call and the
  * processes. It may be changed while they run. The macro CALLS, defined on the compiler's command
  * line, lists the functions in the order of their numbers. If FAILING_CALLS_TRACE is set, a process
  * gets SIGVTALRM at the failing call, so that faulthandler prints its stack.
@@ -27,7 +27,7 @@
 
 enum call { NO_CALL, CALLS, CALLS_END };
 
-struct orders {
+struct plan {
     _Atomic int64_t lowest, highest; /* the range of affected PIDs */
     _Atomic int64_t call;            /* the function that fails: a value of enum call */
     _Atomic int64_t first, times;    /* the first failing call, and the number of failures */
@@ -36,60 +36,60 @@ struct orders {
     _Atomic int64_t seen[CALLS_END]; /* calls of each function by these processes */
 };
 
-static struct orders *orders;
+static struct plan *plan;
 static int tracing;
 
-__attribute__((constructor)) static void open_orders(void)
+__attribute__((constructor)) static void open_plan(void)
 {
     const char *path = getenv("FAILING_CALLS_FILE");
     int file = path ? open(path, O_RDWR | O_CLOEXEC) : -1;
 
     if (file < 0)
         return;
-    void *page = mmap(NULL, sizeof *orders, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    void *page = mmap(NULL, sizeof *plan, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     close(file);
     tracing = getenv("FAILING_CALLS_TRACE") != NULL;
     if (page != MAP_FAILED)
-        orders = page;
+        plan = page;
 }
 
 static int fails(enum call call)
 {
-    if (!orders || !orders->lowest)
+    if (!plan || !plan->lowest)
         return 0;
     int64_t self = getpid();
-    if (self < orders->lowest || self > orders->highest)
+    if (self < plan->lowest || self > plan->highest)
         return 0;
-    int64_t number = ++orders->seen[call];
-    if (orders->call != (int64_t)call || number < orders->first ||
-        number >= orders->first + orders->times)
+    int64_t number = ++plan->seen[call];
+    if (plan->call != (int64_t)call || number < plan->first ||
+        number >= plan->first + plan->times)
         return 0;
-    ++orders->failed;
+    ++plan->failed;
     if (tracing)
         raise(SIGVTALRM);
-    errno = (int)orders->error;
+    errno = (int)plan->error;
     return 1;
 }
 
 #define REAL(name) ((__typeof__(name) *)real(&name##_at, #name))
-#define REMEMBER(name) static _Atomic(void *) name##_at
+#define DECLARE_REAL(name) static _Atomic(void *) name##_at
 
 static void *real(_Atomic(void *) *at, const char *name)
 {
-    void *found = *at;
+    void *function = *at;
 
-    if (!found)
-        *at = found = dlsym(RTLD_NEXT, name);
-    return found;
+    if (!function)
+        *at = function = dlsym(RTLD_NEXT, name);
+    return function;
 }
 
 /* Define a wrapper with the function's name: WRAP(number, result, type, name, (parameters), (arguments)). */
-#define WRAP(call, refused, type, name, parameters, arguments) \
-    REMEMBER(name);                                            \
+#define WRAP(call, failure, type, name, parameters, arguments) \
+    DECLARE_REAL(name);                                            \
     type name parameters                                       \
     {                                                          \
         if (fails(call))                                       \
-            return refused;                                    \
+            return failure;                                    \
         return REAL(name) arguments;                           \
     }
 
@@ -120,7 +120,7 @@ WRAP(MMAP, MAP_FAILED, void *, mmap64,
 
 /* If the caller passed no mode, an arbitrary value is forwarded; it is ignored in that case. */
 #define WRAP_OPEN(name, parameters, before)          \
-    REMEMBER(name);                                  \
+    DECLARE_REAL(name);                                  \
     int name(parameters, int flags, ...)             \
     {                                                \
         va_list rest;                                \
@@ -132,8 +132,8 @@ WRAP(MMAP, MAP_FAILED, void *, mmap64,
 #define AND ,
 WRAP_OPEN(open, const char *path, path)
 WRAP_OPEN(open64, const char *path, path)
-WRAP_OPEN(openat, int folder AND const char *path, folder AND path)
-WRAP_OPEN(openat64, int folder AND const char *path, folder AND path)
+WRAP_OPEN(openat, int dirfd AND const char *path, dirfd AND path)
+WRAP_OPEN(openat64, int dirfd AND const char *path, dirfd AND path)
 
 WRAP(READ, -1, ssize_t, read, (int fd, void *to, size_t n), (fd, to, n))
 WRAP(READ, -1, ssize_t, pread, (int fd, void *to, size_t n, off_t at), (fd, to, n, at))
@@ -167,12 +167,12 @@ WRAP(SOCKET, -1, int, socket, (int domain, int type, int protocol), (domain, typ
 WRAP(SETSOCKOPT, -1, int, setsockopt, (int fd, int level, int name, const void *value, socklen_t n),
      (fd, level, name, value, n))
 WRAP(BIND, -1, int, bind, (int fd, __CONST_SOCKADDR_ARG to, socklen_t n), (fd, to, n))
-WRAP(ACCEPT, -1, int, accept4, (int fd, __SOCKADDR_ARG who, socklen_t *n, int flags),
-     (fd, who, n, flags))
+WRAP(ACCEPT, -1, int, accept4, (int fd, __SOCKADDR_ARG peer, socklen_t *n, int flags),
+     (fd, peer, n, flags))
 WRAP(RECV, -1, ssize_t, recv, (int fd, void *to, size_t n, int flags), (fd, to, n, flags))
 WRAP(RECV, -1, ssize_t, recvfrom,
-     (int fd, void *to, size_t n, int flags, __SOCKADDR_ARG who, socklen_t *length),
-     (fd, to, n, flags, who, length))
+     (int fd, void *to, size_t n, int flags, __SOCKADDR_ARG peer, socklen_t *length),
+     (fd, to, n, flags, peer, length))
 WRAP(RECV, -1, ssize_t, recvmsg, (int fd, struct msghdr *message, int flags), (fd, message, flags))
 WRAP(SEND, -1, ssize_t, send, (int fd, const void *from, size_t n, int flags), (fd, from, n, flags))
 WRAP(SEND, -1, ssize_t, sendto,

@@ -44,21 +44,21 @@ int clock_gettime(clockid_t clock, struct timespec *now)
 
 int gettimeofday(struct timeval *restrict now, void *restrict zone)
 {
-    struct timespec found;
+    struct timespec shifted;
 
     (void)zone;
-    clock_gettime(CLOCK_REALTIME, &found);
-    now->tv_sec = found.tv_sec;
-    now->tv_usec = found.tv_nsec / 1000;
+    clock_gettime(CLOCK_REALTIME, &shifted);
+    now->tv_sec = shifted.tv_sec;
+    now->tv_usec = shifted.tv_nsec / 1000;
     return 0;
 }
 
-time_t time(time_t *also)
+time_t time(time_t *out)
 {
-    struct timespec found;
+    struct timespec shifted;
 
-    clock_gettime(CLOCK_REALTIME, &found);
-    if (also)
-        *also = found.tv_sec;
-    return found.tv_sec;
+    clock_gettime(CLOCK_REALTIME, &shifted);
+    if (out)
+        *out = shifted.tv_sec;
+    return shifted.tv_sec;
 }

@@ -15,7 +15,7 @@
  * Unanswered requests are retransmitted after 0.5, 1, 2, 4 s and given up after 8 s; new ones of a mix after 3 s.
  * -p PID: CPU time (user + system) of PID and all its descendants is read at both ends of the
  *         measured part. Filling is not part of it.
- * -a PASSWORD: phones answer challenges (SHA-256 or MD5), and reuse the nonce for later REGISTERs.
+ * -a PASSWORD: phones respond to challenges (SHA-256 or MD5), and reuse the nonce for later REGISTERs.
  * -C: phones do not reuse nonces, so every REGISTER is challenged.
  * -U PREFIX: the phones' names are PREFIX and a number. They also make the calls, answering a 407 with -a.
  * -n PREFIX: calls go to PREFIX and a number, and are answered by a gateway on 127.0.0.2.
@@ -33,9 +33,9 @@
 #include <dirent.h>
 #include <sys/resource.h>
 
-enum { OPERATIONS = 131072, GIVE_UP_MS = 8000, IMPATIENT_MS = 3000, FIRST_RETRY_MS = 500 };
+enum { OPERATIONS = 131072, GIVE_UP_MS = 8000, MIX_GIVE_UP_MS = 3000, FIRST_RETRY_MS = 500 };
 enum mode { OPTIONS_MODE, FILL_MODE, REFRESH_MODE, CALL_MODE, MIX_MODE };
-enum state { FREE, ASKED, TALKING, HANGING_UP };
+enum state { FREE, PENDING, ESTABLISHED, HANGING_UP };
 static const char *mode_names[] = {"options", "fill", "refresh", "call", "mix"};
 enum { MODES = sizeof mode_names / sizeof *mode_names };
 
@@ -44,9 +44,9 @@ static struct {
     struct sockaddr_in server;
     const char *domain, *password, *user_prefix, *dialled_prefix;
     int users, window, first_port, root_pid, with_instance, call_every;
-    int forgets_nonces, behind_nat, skips_fill, leaves_calls_up;
+    int never_reuses_nonces, behind_nat, skips_fill, leaves_calls_up;
     double seconds, rate, hold, rate_after;
-} want = {.domain = "example.com", .users = 1000, .window = 128, .first_port = 23000, .seconds = 5, .call_every = 5};
+} config = {.domain = "example.com", .users = 1000, .window = 128, .first_port = 23000, .seconds = 5, .call_every = 5};
 
 /* ---- CPU time of a process tree ---- */
 
@@ -84,9 +84,9 @@ static double tree_cpu(int root) {
     for (int grown = 1; grown;) {
         grown = 0;
         for (int i = 0; i < n; i++) {
-            int take = all[i].pid == root;
-            for (int k = 0; k < n && !take; k++) take = member[k] && all[k].pid == all[i].parent;
-            if (take && !member[i]) { member[i] = 1; grown = 1; cpu += all[i].cpu; }
+            int is_member = all[i].pid == root;
+            for (int k = 0; k < n && !is_member; k++) is_member = member[k] && all[k].pid == all[i].parent;
+            if (is_member && !member[i]) { member[i] = 1; grown = 1; cpu += all[i].cpu; }
         }
     }
     return cpu;
@@ -101,20 +101,20 @@ static const char *caller_address, *callee_address; /* in Via and Contact */
 struct operation {
     enum state state;
     uint32_t serial;
-    int user, challenged, is_call, again;
-    double due, sent, patience, hung_up;
+    int user, challenged, is_call, retransmitted;
+    double due, sent, timeout, hung_up;
     char to_tag[128], target[768], routes[1024];
 };
 static struct operation operations[OPERATIONS];
 static int free_list[OPERATIONS], free_count, highest; /* highest: the highest slot ever used */
 static uint32_t run_id, serial, first_cseq;
 static const char *prefix; /* without -U, phones are u0, u1 ..., and those that are called b0, b1 ... */
-static struct { long done, challenged, resent, gave_up, refused, skipped, errors[700]; } tally;
-static struct histogram whole, setup, refreshes, byes;
+static struct { long done, challenged, resent, gave_up, refused, skipped, errors[700]; } counters;
+static struct histogram latency, setup, refreshes, byes;
 static struct { long calls, refreshes, byes, byes_answered, calls_refused, refreshes_refused, admitted_late; } mix;
 static double worst_lag; /* how far the generator itself fell behind its schedule */
-static double over_at, calm_after; /* when the load ended, and the time from then to the last rejection */
-enum { AFTER = 10 }; /* seconds of -A */
+static double load_ended_at, calm_after; /* when the load ended, and the time from then to the last rejection */
+enum { RECOVERY_S = 10 }; /* seconds of -A */
 
 static const char SDP[] =
     "v=0\r\no=- 4711 4711 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
@@ -129,11 +129,11 @@ static int write_via(char *b, int slot, char kind) {
 
 static int write_options(char *b, int slot) {
     struct operation *o = &operations[slot];
-    int n = sprintf(b, "OPTIONS sip:%s SIP/2.0\r\n", want.domain);
+    int n = sprintf(b, "OPTIONS sip:%s SIP/2.0\r\n", config.domain);
     n += write_via(b + n, slot, 'o');
     return n + sprintf(b + n, "From: <sip:monitor@%s>;tag=o%x\r\nTo: <sip:monitor@%s>\r\n"
                        "Call-ID: o%x-%x@%s\r\nCSeq: 1 OPTIONS\r\nUser-Agent: generator\r\n"
-                       "Content-Length: 0\r\n\r\n", want.domain, o->serial, want.domain, run_id,
+                       "Content-Length: 0\r\n\r\n", config.domain, o->serial, config.domain, run_id,
                        o->serial, caller.name);
 }
 
@@ -150,41 +150,41 @@ static const char *name_of(int user) {
 
 static const char *caller_of(const struct operation *o) {
     static char name[64];
-    if (!want.user_prefix) return "caller";
-    snprintf(name, sizeof name, "%s%d", prefix, (o->user + 1) % want.users);
+    if (!config.user_prefix) return "caller";
+    snprintf(name, sizeof name, "%s%d", prefix, (o->user + 1) % config.users);
     return name;
 }
 
 static const char *dialled_by(const struct operation *o) {
     static char address[160];
-    snprintf(address, sizeof address, "%s%d@%s", want.dialled_prefix ? want.dialled_prefix : prefix, o->user,
-             want.domain);
+    snprintf(address, sizeof address, "%s%d@%s", config.dialled_prefix ? config.dialled_prefix : prefix, o->user,
+             config.domain);
     return address;
 }
 
-static int is_called(void) { return want.mode == CALL_MODE || want.mode == MIX_MODE; }
+static int makes_calls(void) { return config.mode == CALL_MODE || config.mode == MIX_MODE; }
 
 static int write_register(char *b, int slot) {
     struct operation *o = &operations[slot];
-    const char *name = name_of(o->user), *contact = is_called() ? callee_address : caller_address;
-    int n = sprintf(b, "REGISTER sip:%s SIP/2.0\r\n", want.domain);
+    const char *name = name_of(o->user), *contact = makes_calls() ? callee_address : caller_address;
+    int n = sprintf(b, "REGISTER sip:%s SIP/2.0\r\n", config.domain);
     n += write_via(b + n, slot, 'r');
     n += sprintf(b + n, "From: \"Phone %d\" <sip:%s@%s>;tag=r%x\r\nTo: \"Phone %d\" <sip:%s@%s>\r\n"
                  "Call-ID: r%x-%d@%s\r\nCSeq: %u REGISTER\r\nContact: <sip:%s@%s;transport=udp>",
-                 o->user, name, want.domain, o->serial, o->user, name, want.domain, run_id,
+                 o->user, name, config.domain, o->serial, o->user, name, config.domain, run_id,
                  o->user, caller.name, first_cseq + o->serial, name, contact);
-    if (want.with_instance)
+    if (config.with_instance)
         n += sprintf(b + n, ";+sip.instance=\"<urn:uuid:5a0bd0e6-11a5-4b2c-8c55-%012x>\"", o->user);
     n += sprintf(b + n, ";expires=3600\r\n");
-    if (want.password && (o->challenged || !want.forgets_nonces))
-        n += write_authorization(b + n, &credentials[o->user], name, "REGISTER", want.domain, run_id);
+    if (config.password && (o->challenged || !config.never_reuses_nonces))
+        n += write_authorization(b + n, &credentials[o->user], name, "REGISTER", config.domain, run_id);
     return n + sprintf(b + n, "User-Agent: generator\r\n"
                        "Allow: INVITE, ACK, BYE, CANCEL, OPTIONS, NOTIFY\r\nContent-Length: 0\r\n\r\n");
 }
 
 static int write_from_and_call_id(char *b, const struct operation *o) {
     return sprintf(b, "From: \"Caller\" <sip:%s@%s>;tag=c%x\r\nCall-ID: c%x-%x@%s\r\n", caller_of(o),
-                   want.domain, o->serial, run_id, o->serial, caller.name);
+                   config.domain, o->serial, run_id, o->serial, caller.name);
 }
 
 /* The last letter of the Via branch: 'i' for a call's first INVITE, 'j' for the one with credentials. */
@@ -217,7 +217,7 @@ static int write_in_dialog(char *b, int slot, const char *method, int cseq) {
                        "Content-Length: 0\r\n\r\n", dialled_by(o), o->to_tag, cseq + o->challenged, method);
 }
 
-static int write_answer(char *b, const char *request, const char *status, int with_sdp) {
+static int write_response(char *b, const char *request, const char *status, int with_sdp) {
     int n = sprintf(b, "SIP/2.0 %s\r\n", status);
     n += copy_headers(b + n, request, "Via");
     n += copy_headers(b + n, request, "Record-Route");
@@ -235,33 +235,33 @@ static int write_answer(char *b, const char *request, const char *status, int wi
 
 static int filling = 0;
 
-static void ask(int slot) {
+static void send_request(int slot) {
     struct operation *o = &operations[slot];
-    int is_register = !o->is_call && (filling || want.mode != OPTIONS_MODE), n;
+    int is_register = !o->is_call && (filling || config.mode != OPTIONS_MODE), n;
     struct channel *sender = is_register ? registrant : &caller;
     char *b = next_buffer(sender);
     if (o->state == HANGING_UP) n = write_in_dialog(b, slot, "BYE", 2);
     else if (o->is_call) n = write_invite(b, slot);
     else n = is_register ? write_register(b, slot) : write_options(b, slot);
-    queue(sender, n, &want.server);
+    queue(sender, n, &config.server);
 }
 
 static void start(double due, int user) {
-    if (user < 0 || !free_count) { tally.skipped++; return; }
+    if (user < 0 || !free_count) { counters.skipped++; return; }
     int slot = free_list[--free_count];
     if (slot > highest) highest = slot;
-    operations[slot] = (struct operation){.state = ASKED, .serial = ++serial, .user = user, .due = due,
-                                          .sent = now(), .patience = FIRST_RETRY_MS * 1e-3};
-    if (!filling && want.mode != REFRESH_MODE && want.mode != OPTIONS_MODE)
-        operations[slot].is_call = want.mode == CALL_MODE || serial % (uint32_t)want.call_every == 0;
-    registering[user] = want.mode == REFRESH_MODE;
-    ask(slot);
+    operations[slot] = (struct operation){.state = PENDING, .serial = ++serial, .user = user, .due = due,
+                                          .sent = now(), .timeout = FIRST_RETRY_MS * 1e-3};
+    if (!filling && config.mode != REFRESH_MODE && config.mode != OPTIONS_MODE)
+        operations[slot].is_call = config.mode == CALL_MODE || serial % (uint32_t)config.call_every == 0;
+    registering[user] = config.mode == REFRESH_MODE;
+    send_request(slot);
 }
 
 /* Return the next user without a pending REGISTER (RFC 3261 10.2), or -1 if there is none. */
 static int next_user(long *started) {
-    for (int passed = 0; passed < want.users; passed++) {
-        int user = (int)((*started)++ % want.users);
+    for (int passed = 0; passed < config.users; passed++) {
+        int user = (int)((*started)++ % config.users);
         if (!registering[user]) return user;
     }
     return -1;
@@ -284,7 +284,7 @@ static int slot_of(const char *message, char *kind) {
 }
 
 /* Route set of the caller: Record-Route values in reverse order (RFC 3261 12.1.2). */
-static void take_routes(struct operation *o, const char *answer) {
+static void store_routes(struct operation *o, const char *answer) {
     struct text values[8];
     int count = 0, n = 0;
     for (struct text line = header(answer, "Record-Route"); line.at; line = header(line.at, "Record-Route")) {
@@ -302,7 +302,7 @@ static void take_routes(struct operation *o, const char *answer) {
                       values[count].length < 200 ? values[count].length : 200, values[count].at);
 }
 
-static int take_dialog(struct operation *o, const char *answer) {
+static int store_dialog(struct operation *o, const char *answer) {
     struct text contact = header(answer, "Contact"), to = header(answer, "To");
     const char *open = contact.at ? memchr(contact.at, '<', (size_t)contact.length) : NULL;
     const char *close = open ? strchr(open, '>') : NULL;
@@ -310,7 +310,7 @@ static int take_dialog(struct operation *o, const char *answer) {
     if (!close || !tag) return 0;
     snprintf(o->target, sizeof o->target, "%.*s", (int)(close - open - 1), open + 1);
     snprintf(o->to_tag, sizeof o->to_tag, "%.*s", (int)(to.at + to.length - tag), tag);
-    take_routes(o, answer);
+    store_routes(o, answer);
     return 1;
 }
 
@@ -318,37 +318,37 @@ static void hang_up(int slot, double t) {
     struct operation *o = &operations[slot];
     o->state = HANGING_UP;
     o->sent = o->hung_up = t;
-    o->patience = FIRST_RETRY_MS * 1e-3;
+    o->timeout = FIRST_RETRY_MS * 1e-3;
     mix.byes++;
-    ask(slot);
+    send_request(slot);
 }
 
 /* The established calls in the order in which they were answered, and so will end. */
-static int talking[OPERATIONS];
-static unsigned talking_head, talking_tail;
+static int established[OPERATIONS];
+static unsigned established_head, established_tail;
 
 /* Hang up the calls that have lasted long enough. Return the seconds until the next one, at most 1. */
 static double hang_up_due_calls(double t) {
-    for (; talking_head != talking_tail; talking_head++) {
-        int slot = talking[talking_head % OPERATIONS];
-        if (operations[slot].state != TALKING) continue;
-        if (t < operations[slot].sent + want.hold) return operations[slot].sent + want.hold - t;
+    for (; established_head != established_tail; established_head++) {
+        int slot = established[established_head % OPERATIONS];
+        if (operations[slot].state != ESTABLISHED) continue;
+        if (t < operations[slot].sent + config.hold) return operations[slot].sent + config.hold - t;
         hang_up(slot, t);
     }
     return 1;
 }
 
 /* A failure is acknowledged hop by hop, with the branch of the INVITE. */
-static void acknowledge_failure(int slot, const char *answer, char kind) {
+static void acknowledge_failure(int slot, const char *response, char kind) {
     struct operation *o = &operations[slot];
-    struct text to = header(answer, "To");
+    struct text to = header(response, "To");
     char *b = next_buffer(&caller);
     int n = sprintf(b, "ACK sip:%s SIP/2.0\r\n", dialled_by(o));
     n += write_via(b + n, slot, kind);
     n += write_from_and_call_id(b + n, o);
     n += sprintf(b + n, "To: %.*s\r\nCSeq: %d ACK\r\nContent-Length: 0\r\n\r\n", to.length,
                  to.at ? to.at : "", kind == 'j' ? 2 : 1);
-    queue(&caller, n, &want.server);
+    queue(&caller, n, &config.server);
 }
 
 /* The 407 to a call's first INVITE: ACK each copy, and send credentials after the first. */
@@ -356,27 +356,27 @@ static void on_call_challenged(int slot, const char *response, double t) {
     struct operation *o = &operations[slot];
     acknowledge_failure(slot, response, 'i');
     if (o->challenged) return;
-    if (!take_challenge(&credentials[o->user], caller_of(o), want.password, response)) fail("407 without challenge");
+    if (!store_challenge(&credentials[o->user], caller_of(o), config.password, response)) fail("407 without challenge");
     o->challenged = 1;
     o->sent = t;
-    o->patience = FIRST_RETRY_MS * 1e-3;
-    tally.challenged++;
-    ask(slot);
+    o->timeout = FIRST_RETRY_MS * 1e-3;
+    counters.challenged++;
+    send_request(slot);
 }
 
 /* The 200 to an INVITE: ACK each copy, and hang up after the first. */
-static void answered(int slot, const char *answer, double t) {
+static void on_answer(int slot, const char *answer, double t) {
     struct operation *o = &operations[slot];
-    int first = o->state == ASKED;
-    if (first && !take_dialog(o, answer)) { tally.refused++; finish(slot); return; }
+    int first = o->state == PENDING;
+    if (first && !store_dialog(o, answer)) { counters.refused++; finish(slot); return; }
     char *b = next_buffer(&caller);
-    queue(&caller, write_in_dialog(b, slot, "ACK", 1), &want.server);
+    queue(&caller, write_in_dialog(b, slot, "ACK", 1), &config.server);
     if (!first) return;
     record(&setup, t - o->due);
     o->sent = t;
-    o->state = TALKING;
-    if (want.leaves_calls_up) { tally.done++; finish(slot); }
-    else if (want.hold > 0) talking[talking_tail++ % OPERATIONS] = slot;
+    o->state = ESTABLISHED;
+    if (config.leaves_calls_up) { counters.done++; finish(slot); }
+    else if (config.hold > 0) established[established_tail++ % OPERATIONS] = slot;
     else hang_up(slot, t);
 }
 
@@ -386,26 +386,26 @@ static void handle_caller(const char *message, double t) {
     if (slot < 0 || status < 200) return;
     struct operation *o = &operations[slot];
     int is_invite = kind == 'i' || kind == 'j';
-    if (status == 407 && kind == 'i' && want.password && want.user_prefix) {
+    if (status == 407 && kind == 'i' && config.password && config.user_prefix) {
         on_call_challenged(slot, message, t);
-    } else if (status == 401 && want.password && !o->challenged &&
-        take_challenge(&credentials[o->user], name_of(o->user), want.password, message)) {
-        *o = (struct operation){.state = ASKED, .serial = ++serial, .user = o->user, .due = o->due, .sent = t,
-                                .patience = FIRST_RETRY_MS * 1e-3, .challenged = 1};
-        tally.challenged++;
-        ask(slot);
+    } else if (status == 401 && config.password && !o->challenged &&
+        store_challenge(&credentials[o->user], name_of(o->user), config.password, message)) {
+        *o = (struct operation){.state = PENDING, .serial = ++serial, .user = o->user, .due = o->due, .sent = t,
+                                .timeout = FIRST_RETRY_MS * 1e-3, .challenged = 1};
+        counters.challenged++;
+        send_request(slot);
     } else if (status >= 300) {
-        tally.refused++;
-        tally.errors[status < 700 ? status : 0]++;
-        if (over_at > 0 && o->due > over_at) calm_after = o->due - over_at;
+        counters.refused++;
+        counters.errors[status < 700 ? status : 0]++;
+        if (load_ended_at > 0 && o->due > load_ended_at) calm_after = o->due - load_ended_at;
         if (is_invite) acknowledge_failure(slot, message, kind);
-        if (o->state == ASKED) *(o->is_call ? &mix.calls_refused : &mix.refreshes_refused) += 1;
+        if (o->state == PENDING) *(o->is_call ? &mix.calls_refused : &mix.refreshes_refused) += 1;
         finish(slot);
     } else if (is_invite) {
-        answered(slot, message, t);
-    } else if (o->state == ASKED || kind == 'b') {
-        tally.done++;
-        record(&whole, t - o->due);
+        on_answer(slot, message, t);
+    } else if (o->state == PENDING || kind == 'b') {
+        counters.done++;
+        record(&latency, t - o->due);
         if (kind == 'b') {
             mix.byes_answered++;
             record(&byes, t - o->hung_up);
@@ -414,17 +414,17 @@ static void handle_caller(const char *message, double t) {
             record(&refreshes, t - o->due);
         }
         if (o->is_call) mix.calls++;
-        if (o->again) mix.admitted_late++;
+        if (o->retransmitted) mix.admitted_late++;
         finish(slot);
     }
 }
 
 static void handle_callee(const char *message, const struct sockaddr_in *from) {
     if (!strncmp(message, "INVITE ", 7)) {
-        queue(&callee, write_answer(next_buffer(&callee), message, "180 Ringing", 0), from);
-        queue(&callee, write_answer(next_buffer(&callee), message, "200 OK", 1), from);
+        queue(&callee, write_response(next_buffer(&callee), message, "180 Ringing", 0), from);
+        queue(&callee, write_response(next_buffer(&callee), message, "200 OK", 1), from);
     } else if (!strncmp(message, "BYE ", 4)) {
-        queue(&callee, write_answer(next_buffer(&callee), message, "200 OK", 0), from);
+        queue(&callee, write_response(next_buffer(&callee), message, "200 OK", 0), from);
     } else if (registrant == &callee) {
         handle_caller(message, now());
     }
@@ -433,17 +433,17 @@ static void handle_callee(const char *message, const struct sockaddr_in *from) {
 static void retry(double t) {
     /* A mix gives up sooner, because unanswered operations would use up the slots.
      * A BYE gets the full timeout, because an established call must end. */
-    double patience = want.mode == MIX_MODE && !filling ? IMPATIENT_MS * 1e-3 : GIVE_UP_MS * 1e-3;
+    double timeout = config.mode == MIX_MODE && !filling ? MIX_GIVE_UP_MS * 1e-3 : GIVE_UP_MS * 1e-3;
     for (int slot = 0; slot <= highest; slot++) {
         struct operation *o = &operations[slot];
-        if (o->state == FREE || o->state == TALKING || t < o->sent + o->patience) continue;
-        if (t > (o->state == HANGING_UP ? o->hung_up + GIVE_UP_MS * 1e-3 : o->due + patience)) { tally.gave_up++; finish(slot); continue; }
+        if (o->state == FREE || o->state == ESTABLISHED || t < o->sent + o->timeout) continue;
+        if (t > (o->state == HANGING_UP ? o->hung_up + GIVE_UP_MS * 1e-3 : o->due + timeout)) { counters.gave_up++; finish(slot); continue; }
         o->sent = t;
-        o->patience *= 2;
-        tally.resent++;
-        o->again += o->state == ASKED;
-        if (over_at > 0 && o->due > over_at) calm_after = o->due - over_at;
-        ask(slot);
+        o->timeout *= 2;
+        counters.resent++;
+        o->retransmitted += o->state == PENDING;
+        if (load_ended_at > 0 && o->due > load_ended_at) calm_after = o->due - load_ended_at;
+        send_request(slot);
     }
 }
 
@@ -451,7 +451,7 @@ static void retry(double t) {
 
 static int in_flight(void) { return OPERATIONS - free_count; }
 
-static void turn(double wait, double *last_retry) {
+static void run_iteration(double wait, double *last_retry) {
     struct pollfd sockets[2] = {{caller.fd, POLLIN, 0}, {callee.fd, POLLIN, 0}};
     double next_bye = hang_up_due_calls(now());
     if (next_bye < wait) wait = next_bye;
@@ -472,23 +472,23 @@ static void turn(double wait, double *last_retry) {
 static void run_once_per_user(int registers) {
     double last_retry = now(), deadline = now() + 120;
     filling = registers;
-    for (int next = 0; (next < want.users || in_flight()) && now() < deadline;) {
-        while (next < want.users && in_flight() < want.window) start(now(), next++);
-        turn(0.005, &last_retry);
+    for (int next = 0; (next < config.users || in_flight()) && now() < deadline;) {
+        while (next < config.users && in_flight() < config.window) start(now(), next++);
+        run_iteration(0.005, &last_retry);
     }
     filling = 0;
 }
 
 static void measure(void) {
-    double began = now(), end = began + want.seconds, last_retry = began;
+    double started_at = now(), end = started_at + config.seconds, last_retry = started_at;
     long started = 0, paced = 0;
-    double rate = want.rate, base = began, stop = want.rate_after > 0 ? end + AFTER : end;
-    for (double t = began; t < stop || in_flight(); t = now()) {
+    double rate = config.rate, base = started_at, stop = config.rate_after > 0 ? end + RECOVERY_S : end;
+    for (double t = started_at; t < stop || in_flight(); t = now()) {
         double wait = 0.005;
-        if (t > stop + want.hold + GIVE_UP_MS * 1e-3 + 2) break;
-        if (t >= end && !over_at) {
-            over_at = base = end;
-            rate = want.rate_after;
+        if (t > stop + config.hold + GIVE_UP_MS * 1e-3 + 2) break;
+        if (t >= end && !load_ended_at) {
+            load_ended_at = base = end;
+            rate = config.rate_after;
             paced = 0;
         }
         if (t < stop && rate > 0) {
@@ -500,25 +500,25 @@ static void measure(void) {
             }
             wait = due - t;
         } else if (t < end) {
-            for (int user; in_flight() < want.window && (user = next_user(&started)) >= 0;) start(t, user);
+            for (int user; in_flight() < config.window && (user = next_user(&started)) >= 0;) start(t, user);
         }
-        turn(wait, &last_retry);
+        run_iteration(wait, &last_retry);
     }
 }
 
 static void report(double elapsed, double server_cpu, double own_cpu) {
     printf("{\"mode\": \"%s\", \"done\": %ld, \"seconds\": %.3f, \"per_second\": %.1f, "
            "\"server_cpu_us\": %.3f, \"server_cpu_share\": %.3f, \"generator_cpu_share\": %.3f, ",
-           mode_names[want.mode], tally.done, elapsed, (double)tally.done / elapsed,
-           tally.done ? server_cpu * 1e6 / (double)tally.done : 0.0, server_cpu / elapsed,
+           mode_names[config.mode], counters.done, elapsed, (double)counters.done / elapsed,
+           counters.done ? server_cpu * 1e6 / (double)counters.done : 0.0, server_cpu / elapsed,
            own_cpu / elapsed);
-    const struct histogram *h = &whole;
+    const struct histogram *h = &latency;
     printf("\"p50_ms\": %.3f, \"p99_ms\": %.3f, \"p999_ms\": %.3f, \"max_ms\": %.3f, ",
            quantile_ms(h, .5), quantile_ms(h, .99), quantile_ms(h, .999), h->worst * 1e3);
-    if (want.mode == CALL_MODE)
+    if (config.mode == CALL_MODE)
         printf("\"setup_p50_ms\": %.3f, \"setup_p99_ms\": %.3f, ", quantile_ms(&setup, .5),
                quantile_ms(&setup, .99));
-    if (want.mode == MIX_MODE)
+    if (config.mode == MIX_MODE)
         printf("\"setup_p50_ms\": %.3f, \"setup_p99_ms\": %.3f, \"refresh_p50_ms\": %.3f, \"refresh_p99_ms\": %.3f, "
                "\"bye_p50_ms\": %.3f, \"bye_p99_ms\": %.3f, \"calls\": %ld, \"refreshes\": %ld, \"byes\": %ld, "
                "\"byes_answered\": %ld, \"calls_refused\": %ld, \"refreshes_refused\": %ld, "
@@ -527,49 +527,49 @@ static void report(double elapsed, double server_cpu, double own_cpu) {
                quantile_ms(&refreshes, .99), quantile_ms(&byes, .5), quantile_ms(&byes, .99), mix.calls,
                mix.refreshes, mix.byes, mix.byes_answered, mix.calls_refused, mix.refreshes_refused,
                mix.admitted_late, worst_lag * 1e3, calm_after);
-    printf("\"challenged\": %ld, ", tally.challenged);
+    printf("\"challenged\": %ld, ", counters.challenged);
     printf("\"resent\": %ld, \"gave_up\": %ld, \"refused\": %ld, \"skipped\": %ld, \"statuses\": {",
-           tally.resent, tally.gave_up, tally.refused, tally.skipped);
+           counters.resent, counters.gave_up, counters.refused, counters.skipped);
     const char *comma = "";
     for (int i = 0; i < 700; i++)
-        if (tally.errors[i]) { printf("%s\"%d\": %ld", comma, i, tally.errors[i]); comma = ", "; }
+        if (counters.errors[i]) { printf("%s\"%d\": %ld", comma, i, counters.errors[i]); comma = ", "; }
     printf("}}\n");
 }
 
 static void read_options(int argc, char **argv) {
-    int found = -1, option;
-    for (int i = 0; i < MODES && argc > 1; i++) if (!strcmp(argv[1], mode_names[i])) found = i;
-    if (found < 0) fail("say options, fill, refresh, call or mix first (see the head of generator.c)");
-    want.mode = (enum mode)found;
-    want.server = (struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(5060)};
-    want.server.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
+    int mode_index = -1, option;
+    for (int i = 0; i < MODES && argc > 1; i++) if (!strcmp(argv[1], mode_names[i])) mode_index = i;
+    if (mode_index < 0) fail("the first argument must be options, fill, refresh, call or mix");
+    config.mode = (enum mode)mode_index;
+    config.server = (struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(5060)};
+    config.server.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
     optind = 2;
     while ((option = getopt(argc, argv, "t:u:d:w:r:p:f:D:a:ic:H:A:CU:n:NKL")) > 0) switch (option) {
-        case 't': want.server = server_at(optarg); break;
-        case 'u': want.users = atoi(optarg); break;
-        case 'd': want.seconds = atof(optarg); break;
-        case 'w': want.window = atoi(optarg); break;
-        case 'r': want.rate = atof(optarg); break;
-        case 'p': want.root_pid = atoi(optarg); break;
-        case 'f': want.first_port = atoi(optarg); break;
-        case 'D': want.domain = optarg; break;
-        case 'a': want.password = optarg; break;
-        case 'i': want.with_instance = 1; break;
-        case 'c': want.call_every = atoi(optarg) > 0 ? atoi(optarg) : 1; break;
-        case 'A': want.rate_after = atof(optarg); break;
-        case 'H': want.hold = atof(optarg); break;
-        case 'C': want.forgets_nonces = 1; break;
-        case 'U': want.user_prefix = optarg; break;
-        case 'n': want.dialled_prefix = optarg; break;
-        case 'N': want.behind_nat = 1; break;
-        case 'K': want.skips_fill = 1; break;
-        case 'L': want.leaves_calls_up = 1; break;
+        case 't': config.server = parse_server(optarg); break;
+        case 'u': config.users = atoi(optarg); break;
+        case 'd': config.seconds = atof(optarg); break;
+        case 'w': config.window = atoi(optarg); break;
+        case 'r': config.rate = atof(optarg); break;
+        case 'p': config.root_pid = atoi(optarg); break;
+        case 'f': config.first_port = atoi(optarg); break;
+        case 'D': config.domain = optarg; break;
+        case 'a': config.password = optarg; break;
+        case 'i': config.with_instance = 1; break;
+        case 'c': config.call_every = atoi(optarg) > 0 ? atoi(optarg) : 1; break;
+        case 'A': config.rate_after = atof(optarg); break;
+        case 'H': config.hold = atof(optarg); break;
+        case 'C': config.never_reuses_nonces = 1; break;
+        case 'U': config.user_prefix = optarg; break;
+        case 'n': config.dialled_prefix = optarg; break;
+        case 'N': config.behind_nat = 1; break;
+        case 'K': config.skips_fill = 1; break;
+        case 'L': config.leaves_calls_up = 1; break;
         default: exit(2);
     }
-    prefix = want.user_prefix ? want.user_prefix : is_called() ? "b" : "u";
-    if (want.mode == REFRESH_MODE && want.rate <= 0 && want.users < want.window)
-        fail("refresh: -w of more than -u telephones");
-    if (want.users < 1 || want.window < 1 || want.window > OPERATIONS) fail("-u or -w out of range");
+    prefix = config.user_prefix ? config.user_prefix : makes_calls() ? "b" : "u";
+    if (config.mode == REFRESH_MODE && config.rate <= 0 && config.users < config.window)
+        fail("refresh: -w must not exceed -u");
+    if (config.users < 1 || config.window < 1 || config.window > OPERATIONS) fail("-u or -w out of range");
 }
 
 static double own_cpu(void) {
@@ -586,35 +586,35 @@ int main(int argc, char **argv) {
     clock_gettime(CLOCK_REALTIME, &wall);
     run_id = (uint32_t)(wall.tv_sec * 1000 + wall.tv_nsec / 1000000);
     first_cseq = (uint32_t)(wall.tv_sec & 0x3fffffff);
-    credentials = calloc((size_t)want.users, sizeof *credentials);
-    registering = calloc((size_t)want.users, 1);
+    credentials = calloc((size_t)config.users, sizeof *credentials);
+    registering = calloc((size_t)config.users, 1);
     if (!credentials || !registering) fail("too many users");
-    open_channel(&caller, "127.0.0.1", want.first_port);
-    open_channel(&callee, want.dialled_prefix ? "127.0.0.2" : "127.0.0.1", want.first_port + 1);
-    caller_address = want.behind_nat ? "192.168.1.17:5062" : caller.name;
-    callee_address = want.behind_nat && !want.dialled_prefix ? "192.168.1.18:5062" : callee.name;
-    registrant = want.behind_nat && is_called() && !want.dialled_prefix ? &callee : &caller;
+    open_channel(&caller, "127.0.0.1", config.first_port);
+    open_channel(&callee, config.dialled_prefix ? "127.0.0.2" : "127.0.0.1", config.first_port + 1);
+    caller_address = config.behind_nat ? "192.168.1.17:5062" : caller.name;
+    callee_address = config.behind_nat && !config.dialled_prefix ? "192.168.1.18:5062" : callee.name;
+    registrant = config.behind_nat && makes_calls() && !config.dialled_prefix ? &callee : &caller;
     for (int i = OPERATIONS; i--;) free_list[free_count++] = i;
-    double before = tree_cpu(want.root_pid), own_before = own_cpu(), began = now();
-    if (want.mode != OPTIONS_MODE && !want.skips_fill) run_once_per_user(1);
-    if (want.mode != FILL_MODE) {
-        if (tally.gave_up || tally.refused) { /* later measurements would be meaningless */
-            fprintf(stderr, "filling failed: %ld gave up, %ld refused:", tally.gave_up, tally.refused);
+    double before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();
+    if (config.mode != OPTIONS_MODE && !config.skips_fill) run_once_per_user(1);
+    if (config.mode != FILL_MODE) {
+        if (counters.gave_up || counters.refused) { /* later measurements would be meaningless */
+            fprintf(stderr, "filling failed: %ld gave up, %ld refused:", counters.gave_up, counters.refused);
             for (int status = 0; status < 700; status++)
-                if (tally.errors[status]) fprintf(stderr, " %ld x %d", tally.errors[status], status);
+                if (counters.errors[status]) fprintf(stderr, " %ld x %d", counters.errors[status], status);
             fprintf(stderr, "\n");
             return 2;
         }
-        memset(&tally, 0, sizeof tally);
-        memset(&whole, 0, sizeof whole);
+        memset(&counters, 0, sizeof counters);
+        memset(&latency, 0, sizeof latency);
         memset(&refreshes, 0, sizeof refreshes);
         memset(&mix, 0, sizeof mix);
-        if (!want.skips_fill) usleep(300000); /* let the server finish the work left from the fill */
-        before = tree_cpu(want.root_pid), own_before = own_cpu(), began = now();
-        if (want.leaves_calls_up) run_once_per_user(0);
+        if (!config.skips_fill) usleep(300000); /* let the server finish the work left from the fill */
+        before = tree_cpu(config.root_pid), own_before = own_cpu(), started_at = now();
+        if (config.leaves_calls_up) run_once_per_user(0);
         else measure();
     }
-    double elapsed = now() - began;
-    report(elapsed, tree_cpu(want.root_pid) - before, own_cpu() - own_before);
-    return tally.gave_up || tally.refused || tally.skipped;
+    double elapsed = now() - started_at;
+    report(elapsed, tree_cpu(config.root_pid) - before, own_cpu() - own_before);
+    return counters.gave_up || counters.refused || counters.skipped;
 }

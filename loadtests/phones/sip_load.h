@@ -14,7 +14,7 @@
 
 #include "../../proxy/sip/hashes.h"
 
-enum { BATCH = 64, DATAGRAM = 4096 };
+enum { BATCH = 64, MAX_DATAGRAM = 4096 };
 
 static inline double now(void) {
     struct timespec t;
@@ -31,30 +31,30 @@ static inline void fail(const char *what) {
 
 struct histogram { uint64_t count[64 * 32], total; double worst; };
 
-static inline int step_of(double seconds) {
+static inline int bucket_of(double seconds) {
     uint64_t us = (uint64_t)(seconds * 1e6);
     if (us < 64) return (int)us;
     int power = 63 - __builtin_clzll(us) - 6;
-    int step = (power + 1) * 64 + (int)(us >> power) - 64;
-    return step < 64 * 32 ? step : 64 * 32 - 1;
+    int bucket = (power + 1) * 64 + (int)(us >> power) - 64;
+    return bucket < 64 * 32 ? bucket : 64 * 32 - 1;
 }
 
-static inline double seconds_of(int step) {
-    if (step < 64) return step * 1e-6;
-    int power = step / 64 - 1;
-    return (double)((uint64_t)(step % 64 + 64) << power) * 1e-6;
+static inline double seconds_of(int bucket) {
+    if (bucket < 64) return bucket * 1e-6;
+    int power = bucket / 64 - 1;
+    return (double)((uint64_t)(bucket % 64 + 64) << power) * 1e-6;
 }
 
 static inline void record(struct histogram *h, double seconds) {
-    h->count[step_of(seconds)]++;
+    h->count[bucket_of(seconds)]++;
     h->total++;
     if (seconds > h->worst) h->worst = seconds;
 }
 
 static inline double quantile_ms(const struct histogram *h, double q) {
-    uint64_t wanted = (uint64_t)(q * (double)h->total), seen = 0;
+    uint64_t rank = (uint64_t)(q * (double)h->total), seen = 0;
     for (int i = 0; i < 64 * 32; i++)
-        if ((seen += h->count[i]) > wanted) return seconds_of(i) * 1e3;
+        if ((seen += h->count[i]) > rank) return seconds_of(i) * 1e3;
     return h->worst * 1e3;
 }
 
@@ -63,7 +63,7 @@ static inline double quantile_ms(const struct histogram *h, double q) {
 struct channel {
     int fd, queued;
     char name[48];
-    char out[BATCH][DATAGRAM], in[BATCH][DATAGRAM + 1];
+    char out[BATCH][MAX_DATAGRAM], in[BATCH][MAX_DATAGRAM + 1];
     struct iovec out_iov[BATCH], in_iov[BATCH];
     struct mmsghdr out_msg[BATCH], in_msg[BATCH];
     struct sockaddr_in to[BATCH], from[BATCH];
@@ -79,7 +79,7 @@ static inline void open_channel(struct channel *c, const char *host, int port) {
     if (bind(c->fd, (struct sockaddr *)&a, sizeof a)) fail("bind");
     snprintf(c->name, sizeof c->name, "%s:%d", host, port);
     for (int i = 0; i < BATCH; i++) {
-        c->in_iov[i] = (struct iovec){c->in[i], DATAGRAM};
+        c->in_iov[i] = (struct iovec){c->in[i], MAX_DATAGRAM};
         c->out_iov[i].iov_base = c->out[i];
         c->out_msg[i].msg_hdr = (struct msghdr){.msg_name = &c->to[i], .msg_namelen = sizeof c->to[i],
                                                 .msg_iov = &c->out_iov[i], .msg_iovlen = 1};
@@ -102,7 +102,7 @@ static inline char *next_buffer(struct channel *c) {
 }
 
 static inline void queue(struct channel *c, int length, const struct sockaddr_in *to) {
-    if (length >= DATAGRAM) fail("message too long");
+    if (length >= MAX_DATAGRAM) fail("message too long");
     c->to[c->queued] = *to;
     c->out_iov[c->queued++].iov_len = (size_t)length;
 }
@@ -167,21 +167,21 @@ static inline void digest_hex(const struct credentials *c, const char *text, cha
 }
 
 /* Store the challenge of a 401 or 407, preferring SHA-256 to MD5. Return 0 if it has none. */
-static inline int take_challenge(struct credentials *c, const char *user, const char *password, const char *response) {
+static inline int store_challenge(struct credentials *c, const char *user, const char *password, const char *response) {
     char text[400];
-    int found = 0;
+    int has_challenge = 0;
     c->is_proxy = status_of(response) == 407;
     const char *name = c->is_proxy ? "Proxy-Authenticate" : "WWW-Authenticate";
     for (struct text line = header(response, name); line.at; line = header(line.at, name)) {
         struct text nonce = quoted(line, "nonce"), realm = quoted(line, "realm");
         if (!nonce.at || !realm.at || memmem(line.at, (size_t)line.length, "SHA-512", 7)) continue;
-        found = 1;
+        has_challenge = 1;
         c->is_sha256 = memmem(line.at, (size_t)line.length, "SHA-256", 7) != NULL;
         snprintf(c->nonce, sizeof c->nonce, "%.*s", nonce.length, nonce.at);
         snprintf(c->realm, sizeof c->realm, "%.*s", realm.length, realm.at);
         if (c->is_sha256) break;
     }
-    if (!found) return 0;
+    if (!has_challenge) return 0;
     snprintf(text, sizeof text, "%s:%s:%s", user, c->realm, password);
     digest_hex(c, text, c->ha1);
     c->nc = 0;
@@ -207,13 +207,13 @@ static inline int write_authorization(char *b, struct credentials *c, const char
 /* ---- the command line ---- */
 
 /* Parse the server's address from HOST:PORT. */
-static inline struct sockaddr_in server_at(char *hostport) {
+static inline struct sockaddr_in parse_server(char *hostport) {
     struct sockaddr_in a = {.sin_family = AF_INET};
     char *colon = strrchr(hostport, ':');
     int port;
     if (!colon || (port = atoi(colon + 1)) < 1) fail("-t HOST:PORT");
     *colon = 0;
-    if (!inet_aton(hostport, &a.sin_addr)) fail("-t wants an IPv4 address");
+    if (!inet_aton(hostport, &a.sin_addr)) fail("-t needs an IPv4 address");
     a.sin_port = htons((uint16_t)port);
     return a;
 }
