@@ -136,11 +136,17 @@ class FailoverPair(SipUser):
 
 @events.init_command_line_parser.add_listener
 def _add_command_line_options(parser: object) -> None:
-    parser.add_argument("--picture", default="", help="draw rate, latency and failures here (PNG)")
-    parser.add_argument("--sip-second", default="", help="FailoverPair's other server, as --host")
-    parser.add_argument("--sip-domain", default="", help="of the users; else the server's host")
-    parser.add_argument("--sip-user", default="", help="prefix of users 0, 1, …; else unique names")
-    parser.add_argument("--sip-password", default="", help="of all users, for digest")
+    parser.add_argument(
+        "--picture", default="", help="PNG file for a chart of rate, latency and failures"
+    )
+    parser.add_argument(
+        "--sip-second", default="", help="FailoverPair's second server, like --host"
+    )
+    parser.add_argument("--sip-domain", default="", help="SIP domain; default: the server's host")
+    parser.add_argument(
+        "--sip-user", default="", help="prefix of numbered users; default: unique names"
+    )
+    parser.add_argument("--sip-password", default="", help="digest password of all users")
 
 
 @events.init.add_listener
@@ -159,4 +165,4 @@ def _record_timeline(environment: object, **_: object) -> None:
     @environment.events.quitting.add_listener
     def draw(**_: object) -> None:
         timeline.finish_current_second()
-        draw_timeline(timeline, Path(path), f"{environment.parsed_options.num_users} telephones")
+        draw_timeline(timeline, Path(path), f"{environment.parsed_options.num_users} phones")

@@ -31,7 +31,7 @@ class InjectedSqlError:
 
     statement_pattern: str
     code: int
-    message: str = "stands in for another server"
+    message: str = "injected error"
     max_injections: int = 1_000_000
     injection_count: int = 0
 

@@ -434,7 +434,7 @@ def run_batches(
         success_count = sum(text.startswith("SIP/2.0 200") for text in completed)
         if success_count != benchmark.batch_size:
             raise SystemExit(
-                f"{operation}: {success_count} of {benchmark.batch_size} came to their right end"
+                f"{operation}: {success_count} of {benchmark.batch_size} ended correctly"
             )
     benchmark.valgrind_counter.send_client_request(ValgrindCounter.DUMP_STATS_REQUEST)
     benchmark.valgrind_counter.send_client_request(ValgrindCounter.STOP_INSTRUMENTATION_REQUEST)

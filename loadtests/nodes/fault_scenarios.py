@@ -224,34 +224,38 @@ ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
         "loss-30",
         2,
-        "links lose 30 % of their packets, the rest is late",
+        "links lose 30 % of their packets and delay the rest",
         make_packet_loss_fault(0.3, 10),
     ),
     ClusterFaultScenario(
         "loss-20-of-3", 3, "links lose a fifth of their packets", make_packet_loss_fault(0.2, 5)
     ),
-    ClusterFaultScenario("one-way", 2, "node 2 does not hear node 1", cut_link_one_way),
-    ClusterFaultScenario("one-way-of-3", 3, "node 2 does not hear node 1", cut_link_one_way),
-    ClusterFaultScenario("partition", 2, "no link, both work on", partition_first_node),
+    ClusterFaultScenario("one-way", 2, "packets from node 1 to node 2 are lost", cut_link_one_way),
     ClusterFaultScenario(
-        "partition-of-3", 3, "node 1 on its own, the others on theirs", partition_first_node
+        "one-way-of-3", 3, "packets from node 1 to node 2 are lost", cut_link_one_way
     ),
     ClusterFaultScenario(
-        "broken-link", 3, "nodes 1 and 2 reach each other over node 3", cut_direct_link
+        "partition", 2, "the link is cut; both nodes keep serving", partition_first_node
     ),
-    ClusterFaultScenario("flapping", 2, "the link comes and goes", flap_first_node_links),
+    ClusterFaultScenario(
+        "partition-of-3", 3, "node 1 is cut off from the others", partition_first_node
+    ),
+    ClusterFaultScenario(
+        "broken-link", 3, "nodes 1 and 2 reach each other via node 3", cut_direct_link
+    ),
+    ClusterFaultScenario("flapping", 2, "the link flaps", flap_first_node_links),
     ClusterFaultScenario("frozen", 2, "SIGSTOP of a whole node", freeze_last_node),
     ClusterFaultScenario(
         "frozen-last-words",
         2,
-        "the same; nobody speaks after it",
+        "SIGSTOP of a whole node, with no traffic afterwards",
         freeze_last_node,
         phones_stop_before_fault_ends=True,
     ),
     ClusterFaultScenario(
         "partition-last-words",
         2,
-        "no link; nobody speaks after",
+        "the link is cut, with no traffic afterwards",
         partition_first_node,
         phones_stop_before_fault_ends=True,
     ),
@@ -272,11 +276,9 @@ ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
         "kill-supervisor", 2, "kill -9 of a supervisor", kill_and_restart_supervisor
     ),
+    ClusterFaultScenario("kill-nodes", 2, "kill -9 of each whole node in turn", kill_nodes_in_turn),
     ClusterFaultScenario(
-        "kill-nodes", 2, "kill -9 of all of a node, then of the other", kill_nodes_in_turn
-    ),
-    ClusterFaultScenario(
-        "kill-nodes-of-3", 3, "kill -9 of all of each node in turn", kill_nodes_in_turn
+        "kill-nodes-of-3", 3, "kill -9 of each whole node in turn", kill_nodes_in_turn
     ),
     ClusterFaultScenario(
         "emptied-node", 2, "a node and its tables are lost", restart_node_without_tables
@@ -284,21 +286,21 @@ ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
         "clock-ahead",
         2,
-        "a clock 300 s ahead, then right",
+        "a clock 300 s ahead, then corrected",
         make_clock_jump_fault(CLOCK_SKEW_MS),
         False,
     ),
     ClusterFaultScenario(
         "clock-behind",
         2,
-        "a clock 300 s behind, then right",
+        "a clock 300 s behind, then corrected",
         make_clock_jump_fault(-CLOCK_SKEW_MS),
         False,
     ),
     ClusterFaultScenario(
         "skew-ahead",
         2,
-        "300 s ahead for good, 600 s allowed, and a partition",
+        "300 s ahead permanently, 600 s allowed, and a partition",
         make_clock_skew_fault(CLOCK_SKEW_MS),
         False,
         ALLOW_LARGE_CLOCK_SKEW_TOML,
@@ -306,7 +308,7 @@ ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
         "skew-behind",
         2,
-        "300 s behind for good, 600 s allowed, and a partition",
+        "300 s behind permanently, 600 s allowed, and a partition",
         make_clock_skew_fault(-CLOCK_SKEW_MS),
         False,
         ALLOW_LARGE_CLOCK_SKEW_TOML,

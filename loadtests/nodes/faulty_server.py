@@ -315,7 +315,7 @@ class FaultBench:
         if outcome.was_operation_rejected and not _ERROR_OR_WARNING_PATTERN.search(
             self.current_server.log
         ):
-            outcome.problems.append("something was not done, and no line says why")
+            outcome.problems.append("an operation failed without a log message")
         outcome.crashes = crashes
         self._crash_count += crashes
         outcome.log = self.log_since_mark().splitlines()
@@ -324,17 +324,17 @@ class FaultBench:
         deadline = time.monotonic() + RECOVERY_TIMEOUT_S
         while not self.has_all_processes():
             if time.monotonic() > deadline:
-                return [f"not all processes are there: {sorted(self.child_pids_by_title())}"]
+                return [f"processes are missing: {sorted(self.child_pids_by_title())}"]
             if self.current_server.has_ended():
                 return [f"the server ended with status {self.current_server.exit_status}"]
             time.sleep(0.01)
         problems = []
         statuses = [self.phone_pair.send_options() for _ in range(OPTIONS_PROBE_COUNT)]
         if set(statuses) != {200}:
-            problems.append(f"OPTIONS were answered {statuses}")
+            problems.append(f"OPTIONS requests got {statuses}")
         while (status := self.phone_pair.register("probe")) != 200:
             if time.monotonic() > deadline:
-                return [*problems, f"REGISTER was answered {status}"]
+                return [*problems, f"REGISTER got {status}"]
         return problems + self._find_table_problems(deadline)
 
     def _find_table_problems(self, deadline: float) -> list[str]:
@@ -347,11 +347,11 @@ class FaultBench:
             problems.append(f"{table.name}: {faults}")
         quarantined = [path.name for path in table.parent.glob("*.bad-*")]
         if quarantined and self.phone_pair.is_registered_by_user.keys() >= {*INITIAL_USERS}:
-            problems.append(f"put aside: {quarantined}")
+            problems.append(f"quarantined files: {quarantined}")
         # the control process may crash late
         while (result := self.run_control_command("ul_dump", {})) is None:
             if time.monotonic() > deadline:
-                return [*problems, "ul_dump is not answered"]
+                return [*problems, "no response to ul_dump"]
         dump = result["Domains"][0]["AORs"]
         listed_users = {row["AOR"].partition("@")[0] for row in dump if row["Contacts"]}
         for user, is_registered in self.phone_pair.is_registered_by_user.items():

@@ -132,7 +132,7 @@ class Server:
                     raise ServerFailed(f"{self.name} ended while starting:\n{self.log[-4000:]}")
                 if time.monotonic() > deadline:
                     processes.kill_tree(self.pid)
-                    raise ServerFailed(f"{self.name} does not answer:\n{self.log[-4000:]}")
+                    raise ServerFailed(f"{self.name} does not respond:\n{self.log[-4000:]}")
                 time.sleep(0.005)
 
     def stop(self, timeout_s: float = 15.0) -> int:

@@ -352,7 +352,7 @@ class PreloadedSipherd(Sipherd):
         self.signal(signal.SIGTERM)
         if not self.has_ended(timeout_s):
             self.kill_supervisor()
-            raise ServerFailed(f"no end {timeout_s:.0f} s after SIGTERM")
+            raise ServerFailed(f"still running {timeout_s:.0f} s after SIGTERM")
         assert self.exit_status is not None
         return self.exit_status
 

@@ -375,7 +375,7 @@ class OutgoingCall:
         """Wait for the final response and continue the call accordingly."""
         final = await self.next_response(200, timeout_s)
         if final is None:
-            self.record_failure("no final answer")
+            self.record_failure("no final response")
         elif final.status != self.expected_status_by_kind.get(self.kind, 200):
             self.record_failure(final.start_line)
         elif final.status == 200:

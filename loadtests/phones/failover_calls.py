@@ -180,7 +180,7 @@ class FailoverCall(OutgoingCall):
         try:
             await asyncio.wait_for(self.remote_hang_up_event.wait(), 60.0)
         except TimeoutError:
-            self.record_failure("nobody has hung up")
+            self.record_failure("neither party hung up")
             return
         if self.kind != "callee":
             for _ in range(100):
@@ -188,6 +188,6 @@ class FailoverCall(OutgoingCall):
                     break
                 await asyncio.sleep(0.05)
             else:
-                self.record_failure("the callee was not told of the end")
+                self.record_failure("the callee got no BYE")
                 return
         self.counters.answered += 1

@@ -86,7 +86,9 @@ class LocustCallee(Callee):
         if call.is_ringing:
             await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
         if self.counters.failures:
-            with self.user.measure_operation("ACK", "of our answer", self.counters):
+            with self.user.measure_operation(
+                "ACK", "of the callee's final response", self.counters
+            ):
                 pass
         elif call.last_response.startswith("SIP/2.0 2"):
             talk_s = (
@@ -194,7 +196,7 @@ class SipUser(User):
         if await self.connect(call, 486) != 200:
             return
         if with_reinvite and not await wait_for_event(call.remote_hang_up_event, talk_s / 2):
-            await self.send_request(call, "INVITE", "in the call")
+            await self.send_request(call, "INVITE", "re-INVITE")
         if not await wait_for_event(
             call.remote_hang_up_event, talk_s / 2 if with_reinvite else talk_s
         ):
@@ -207,7 +209,7 @@ class SipUser(User):
 
         async def give_up() -> None:
             await asyncio.sleep(timeout_s)
-            await self.send_request(call, "CANCEL", "given up")
+            await self.send_request(call, "CANCEL", "while ringing")
 
         on_ringing = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
         status = await self.connect(call, 486, 487, on_ringing=on_ringing)

@@ -71,7 +71,9 @@ class BackgroundTraffic:
         ]
         await asyncio.gather(*(phone.register(3600) for phone in callees))
         if self.counters.failures:
-            raise RuntimeError(f"nothing works even in peace: {self.counters.failures[:3]}")
+            raise RuntimeError(
+                f"registration fails even without faults: {self.counters.failures[:3]}"
+            )
         self.phones = callees + [
             Registrant(
                 f"phone{i}",

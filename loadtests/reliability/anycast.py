@@ -341,6 +341,6 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("--lose", action="store_true", help="one node dies")
-    what.add_argument("--slow", action="store_true", help="one node stands still now and then")
+    what.add_argument("--lose", action="store_true", help="kill one node")
+    what.add_argument("--slow", action="store_true", help="freeze one node repeatedly")
     sys.exit(run_and_report(run_load_test, parser.parse_args()))

@@ -328,14 +328,14 @@ class ScenarioRound:
             lambda message: message.get("call-id") == call, MIN_CANCEL_DELAY_S
         ):
             assert packet.method == "CANCEL", packet.data
-            assert time.monotonic() - started_at >= MIN_CANCEL_DELAY_S, "it has not waited for news"
+            assert time.monotonic() - started_at >= MIN_CANCEL_DELAY_S, "the CANCEL came too early"
         self.bob.cancelled_call_id = self.bob_desk_phone.cancelled_call_id = call
 
         def is_final(message: Packet) -> bool:
             return message.status >= 200 and message.get("call-id") == call
 
         while not (final := alice.receive_matching(is_final, T1)):
-            assert time.monotonic() - started_at < WAIT_TIMEOUT_S, "the CANCEL is not answered"
+            assert time.monotonic() - started_at < WAIT_TIMEOUT_S, "no response to the CANCEL"
             alice.cancel(text)  # retransmit until a response arrives
         assert (final.status, final.method) == (200, "CANCEL"), final.data
         alice.seen_datagrams.add(final.data)
@@ -406,7 +406,7 @@ def find_late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
         readable, _, _ = select.select(list(phones), [], [], 1.1 * T2)
         if not readable:
             return []
-    return [f"repeated to {phones[sock].user}: {sock.recv(65_535)!r}" for sock in readable]
+    return [f"retransmitted to {phones[sock].user}: {sock.recv(65_535)!r}" for sock in readable]
 
 
 def find_wrong_cdrs(
@@ -463,7 +463,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
             anycast.start_all_nodes(nodes)
             failures, wrong_cdrs = run_rounds(servers, args)
             if not wait_until(servers.is_media_relay_idle, 20.0, 0.1):
-                failures.append("media goes on after the calls")
+                failures.append("media sessions remain after the calls")
             errors = sum(node.count_tracebacks() for node in nodes)
         finally:
             for node in nodes:
@@ -494,6 +494,6 @@ def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[
 
 if __name__ == "__main__":
     parser = build_option_parser(
-        __doc__, nodes=2, rounds=2, seed=(0, "of the nodes; 0: one after the other")
+        __doc__, nodes=2, rounds=2, seed=(0, "seed for picking nodes; 0: round robin")
     )
     sys.exit(run_and_report(run_load_test, parser.parse_args()))

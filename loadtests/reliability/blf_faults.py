@@ -173,10 +173,10 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         phones=200,
-        watchers=(3, "of each phone"),
-        rate=(8.0, "calls a second"),
-        pause=(5.0, "seconds after each death"),
-        only=("", "one death: node, supervisor, or a process as `ps` names it"),
-        bar=(5.0, "seconds that a lamp may be wrong"),
+        watchers=(3, "watchers per phone"),
+        rate=(8.0, "calls per second"),
+        pause=(5.0, "seconds to wait after each kill"),
+        only=("", "kill only this: node, supervisor, or a process name from `ps`"),
+        bar=(5.0, "maximum seconds of stale BLF state"),
     )
     sys.exit(run_and_report(run_load_test, parser.parse_args()))

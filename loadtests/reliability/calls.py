@@ -170,7 +170,7 @@ class ScriptedOutgoingCall(OutgoingCall):
             )
             self.counters.answered += 1
         except TimeoutError:
-            self.record_failure("nobody has hung up")
+            self.record_failure("neither party hung up")
 
     async def wait_call_duration(self) -> None:
         await self.hang_up_event.wait()
@@ -341,15 +341,15 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
         __doc__,
         calls=5_000,
         rate=(150.0, "new calls per second"),
-        lifetime=(90, "of calls nobody ends, seconds"),
-        spread=(10.0, "seconds in which calls end"),
+        lifetime=(90, "dialog lifetime in seconds"),
+        spread=(10.0, "seconds over which the calls end"),
         kills=0,
         pause=(0.3, "mean seconds between two kills"),
         seed=int(time.time()),
     )
-    parser.add_argument("--media", action="store_true", help="by way of an rtpengine")
+    parser.add_argument("--media", action="store_true", help="relay the media through rtpengine")
     parser.add_argument(
-        "--endings", default=",".join(ENDING_BY_CALL_KIND), help="which kinds of call"
+        "--endings", default=",".join(ENDING_BY_CALL_KIND), help="the kinds of call to make"
     )
     args = parser.parse_args(argv)
     if (

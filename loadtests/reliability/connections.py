@@ -397,7 +397,7 @@ if __name__ == "__main__":
         __doc__,
         phones=10_000,
         times=(1_000, "reloads"),
-        minutes=(30.0, "no more reloads after that"),
+        minutes=(30.0, "stop reloading after this many minutes"),
     )
     parser.add_argument("run", choices=TEST_BY_NAME)
     sys.exit(run_and_report(run, parser.parse_args()))

@@ -103,7 +103,7 @@ def main() -> int:
                 user for user, cseq in confirmed_cseqs.items() if stored_cseqs.get(user, 0) < cseq
             ]
             if missing:
-                print(f"death {index} ({victim}): promised and lost: {sorted(missing)[:5]}")
+                print(f"kill {index} ({victim}): confirmed but lost: {sorted(missing)[:5]}")
                 return 1
             if victim != "MariaDB":
                 node.start()
@@ -115,7 +115,9 @@ def main() -> int:
                     ),
                     60,
                 )
-        print(f"{arguments.deaths} deaths, {len(confirmed_cseqs)} phones promised, all kept")
+        print(
+            f"{arguments.deaths} kills, {len(confirmed_cseqs)} confirmed registrations, none lost"
+        )
     finally:
         if node is not None:
             node.cleanup()

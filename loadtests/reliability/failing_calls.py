@@ -253,13 +253,13 @@ class ServerStartFaultScenario(SyscallFaultScenario):
     def _check_failed_start(self, bench: FaultBench, outcome: FaultOutcome) -> None:
         server = bench.current_server
         if not server.has_ended(5.0):
-            outcome.problems.append("it neither came up nor ended")
+            outcome.problems.append("the server neither started nor exited")
             server.kill_supervisor()
         elif server.exit_status not in set(ExitStatus):
-            outcome.problems.append(f"it was refused with status {server.exit_status}")
+            outcome.problems.append(f"the start failed with status {server.exit_status}")
         text = server.log
         if has_traceback(text) or not text.strip():
-            outcome.problems.append(f"a refusal that is no sentence: {text[-1500:]!r}")
+            outcome.problems.append(f"no readable error message: {text[-1500:]!r}")
 
     def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Return the count of each system call made until the server is up."""
@@ -286,7 +286,7 @@ class ServerStopFaultScenario(SyscallFaultScenario):
         self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         problems = outcome.problems
         if outcome.was_operation_rejected:
-            problems.append(f"it ended with status {server.exit_status}")
+            problems.append(f"the server exited with status {server.exit_status}")
         text = bench.log_since_mark()
         if has_traceback(text):
             problems.append("the log has a traceback")
@@ -495,8 +495,13 @@ def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
 
 def main() -> int:
     parser = build_option_parser(__doc__, upto=200, beyond=30, sample=0, seed=int(time.time()))
-    parser.add_argument("words", nargs="*", metavar="WORD", help="a part of `scenario call`")
-    parser.add_argument("--trace", action="store_true", help="Python's frames at each fault")
+    parser.add_argument(
+        "words",
+        nargs="*",
+        metavar="WORD",
+        help="run only the scenarios and system calls that match",
+    )
+    parser.add_argument("--trace", action="store_true", help="print the Python stack at each fault")
     args = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="failing-calls-"))
     report = run(args, directory)

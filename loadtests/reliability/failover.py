@@ -294,7 +294,7 @@ class FailoverRun:
         started_at = time.monotonic()
         self.network.move_virtual_ip(2)
         if not wait_until(second.is_active, 10.0):
-            self.counters.failures.append("the second node does not act for the address")
+            self.counters.failures.append("the second node is not active for the virtual IP")
         self.report_fields["seconds_to_active"] = round(time.monotonic() - started_at, 2)
 
     def fail_back(self) -> None:
@@ -305,7 +305,7 @@ class FailoverRun:
             self.counters.failures.append("the first node does not come back")
         self.network.move_virtual_ip(1)
         if not wait_until(first.is_active, 10.0):
-            self.counters.failures.append("the first node does not act for the address")
+            self.counters.failures.append("the first node is not active for the virtual IP")
 
 
 def check_call_endings(run: FailoverRun) -> dict[str, Any]:
@@ -404,7 +404,7 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
         __doc__,
         calls=200,
         rate=(60.0, "new calls per second"),
-        lifetime=(30, "of calls nobody ends, seconds"),
+        lifetime=(30, "dialog lifetime in seconds"),
         pause=(0.5, "seconds before the failover"),
         seed=int(time.time()),
     )

@@ -326,9 +326,11 @@ def parse_arguments() -> argparse.Namespace:
     parser = build_option_parser(
         __doc__, seconds=(10.0, "how long a fault lasts"), seed=int(time.time())
     )
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="all when none is named")
-    parser.add_argument("--keep", help="beginning of the names under which logs are kept")
-    parser.add_argument("--list", action="store_true", help="only say which scenarios there are")
+    parser.add_argument(
+        "scenarios", nargs="*", metavar="SCENARIO", help="scenarios to run; default: all"
+    )
+    parser.add_argument("--keep", help="keep the logs, with this path prefix")
+    parser.add_argument("--list", action="store_true", help="list the scenarios and exit")
     args = parser.parse_args()
     unknown = set(args.scenarios) - set(SCENARIO_BY_NAME)
     if unknown:

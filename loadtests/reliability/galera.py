@@ -355,8 +355,8 @@ def check_storage_mode(
             rounds = writers.run(seconds)
             lost = writers.lost_registrations(cluster, live_node) if live_node >= 0 else []
             print(
-                f"{mode}, {name}: {rounds} rounds, answers {dict(writers.status_counts)}, "
-                f"refused by Galera {max(0, cluster.count_conflicts() - conflicts)}, repeated "
+                f"{mode}, {name}: {rounds} rounds, responses {dict(writers.status_counts)}, "
+                f"Galera conflicts {max(0, cluster.count_conflicts() - conflicts)}, retried "
                 f"{retried_transactions(nodes) - retries}, longest without a 200 "
                 f"{writers.longest_outage_s:.1f} s",
                 flush=True,
@@ -366,16 +366,16 @@ def check_storage_mode(
         wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_TIMEOUT_S)
         run_phase("both write", args.seconds, 0)
         if set(writers.status_counts) != {200}:
-            failures.append(f"{mode}: conflicts are answered {dict(writers.status_counts)}")
+            failures.append(f"{mode}: conflicting REGISTERs got {dict(writers.status_counts)}")
         if mode == "sql-only" and (failed_lookups := count_failed_cross_node_lookups(nodes, 50)):
             failures.append(
                 f"{mode}: {failed_lookups} of 50 registrations were not seen by the other"
             )
         for index in range(args.deaths):
             cluster.kill_node(index % 3)
-            run_phase(f"death of database {index % 3 + 1}", args.seconds, (index + 1) % 3)
+            run_phase(f"crash of database {index % 3 + 1}", args.seconds, (index + 1) % 3)
             if not writers.status_counts[200]:
-                failures.append(f"{mode}: nobody took over from database {index % 3 + 1}")
+                failures.append(f"{mode}: no failover from database {index % 3 + 1}")
             cluster.restart_node(index % 3)
         cluster.kill_node(0)
         cluster.kill_node(1)

@@ -422,6 +422,9 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     parser.add_argument(
-        "--roles", type=parse_roles_option, default=[WORKER_ROLE], help="all, or some by name"
+        "--roles",
+        type=parse_roles_option,
+        default=[WORKER_ROLE],
+        help="all, or a list of role names",
     )
     sys.exit(run_and_report(run, parser.parse_args()))

@@ -219,7 +219,7 @@ def main() -> int:
         "--rest",
         type=float,
         default=TIMER_EXPIRY_WAIT_S,
-        help="seconds of silence before memory is read; 0: do not judge memory",
+        help="idle seconds before memory is read; 0: skip the leak check",
     )
     args = parser.parse_args()
     is_isolated = enter_private_network()

@@ -210,7 +210,7 @@ def run_server_and_check(run: OutageRun) -> Iterator[None]:
         yield
         run.check_database_matches()
         if run.server.worker_pids() != pids:
-            run.failures.append("a worker did not live through it")
+            run.failures.append("a worker was restarted")
 
 
 def fill_database_disk(database: MariaDb) -> None:
@@ -279,7 +279,7 @@ def check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: 
 
     def end() -> None:
         if not wait_until(lambda: run.server.ctl("db_status")["databases"][1]["in_use"], 5):
-            run.failures.append("failover: the second database was not taken")
+            run.failures.append("failover: the second database was not used")
         database.start()
 
     begin = partial(database.signal, signal.SIGKILL)

@@ -111,7 +111,7 @@ class ReloadTestRun:
         os.kill(self.server.pid, signal.SIGHUP)
         while (after := self.reload_counts()) == before:
             if time.monotonic() > started_at + WAIT_TIMEOUT_S:
-                self.problems.append(f"reload {reload_number}: neither taken nor refused")
+                self.problems.append(f"reload {reload_number}: neither applied nor rejected")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
         self.reload_durations_s.append(time.monotonic() - started_at)
@@ -217,12 +217,14 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         times=1_000,
-        rate=(0.0, "operations per second; 0: half"),
-        pause=(0.1, "seconds between two"),
+        rate=(0.0, "operations per second; 0: half the maximum"),
+        pause=(0.1, "seconds between reloads"),
         phones=300,
         calls_per_second=20.0,
-        repetitions=(0, "so many are no failure"),
+        repetitions=(0, "number of retransmissions to tolerate"),
         seed=int(time.time()),
     )
-    parser.add_argument("--picture", type=Path, help="draw memory and descriptors here (PNG)")
+    parser.add_argument(
+        "--picture", type=Path, help="PNG file for a chart of memory and descriptors"
+    )
     sys.exit(run_and_report(run, parser.parse_args()))

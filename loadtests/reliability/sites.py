@@ -442,13 +442,13 @@ async def run_phases(
             )
         )
     if not all(await asyncio.gather(*(phone.register() for phone in phones))):
-        raise ServerFailed("not everybody could register")
+        raise ServerFailed("not all phones could register")
 
     def has_all_users():
         return all(sites.has_registered_users(number, len(phones)) for number in sites.hosts)
 
     if not await asyncio.to_thread(wait_until, has_all_users, 10.0, 0.1):
-        raise ServerFailed("not every node knows everybody")
+        raise ServerFailed("not every node has all registrations")
     try:
         return {
             **await call_across_sites(sites, phones),
@@ -486,7 +486,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
 if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
-        phones=(12, "half of them at each site"),
-        interval=(10.0, "of registrations, seconds"),
+        phones=(12, "number of phones, half at each site"),
+        interval=(10.0, "registration interval in seconds"),
     )
     sys.exit(run_and_report(run_load_test, parser.parse_args()))

@@ -248,13 +248,13 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         minutes=30.0,
-        rate=(1_000.0, "refreshes a second"),
+        rate=(1_000.0, "refreshes per second"),
         phones=300,
         calls_per_second=20.0,
         every=(5.0, "seconds between two samples"),
-        slice=(10.0, "of refreshes, then of calls"),
-        judge_from=(5.0, "minutes that tell a slope"),
+        slice=(10.0, "seconds of refreshes and of calls, in turn"),
+        judge_from=(5.0, "minimum minutes for the leak check"),
         seed=int(time.time()),
     )
-    parser.add_argument("--picture", type=Path, help="draw what was seen here (PNG)")
+    parser.add_argument("--picture", type=Path, help="PNG file for a chart of the samples")
     sys.exit(run_and_report(run, parser.parse_args(), print_table))

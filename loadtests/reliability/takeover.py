@@ -353,7 +353,9 @@ class HighAvailabilityPair:
         for host in self.hosts.values():
             host.start()
         if self.uses_keepalived:
-            self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
+            self.wait_for_condition(
+                240, self.is_serving, "one holder of the virtual IP, and a healthy sipherd"
+            )
             return
         self.wait_for_condition(
             90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online"
@@ -368,7 +370,9 @@ class HighAvailabilityPair:
             first.run(str(sipherd_binary_path()), "db", "create", "-c", file, check=True)
         (first.disk_dir / "crm").write_text(build_pacemaker_resources(self.pacemaker_moves_sipherd))
         first.run("crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", check=True)
-        self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
+        self.wait_for_condition(
+            240, self.is_serving, "one holder of the virtual IP, and a healthy sipherd"
+        )
 
     def status(self) -> str:
         if self.uses_keepalived:
@@ -381,7 +385,9 @@ class HighAvailabilityPair:
         deadline = time.monotonic() + seconds
         while not condition():
             if time.monotonic() > deadline:
-                raise ServerFailed(f"after {seconds:.0f} s not yet: {description}\n{self.status()}")
+                raise ServerFailed(
+                    f"after {seconds:.0f} s still waiting for: {description}\n{self.status()}"
+                )
             time.sleep(0.3)
 
     def virtual_ip_holders(self) -> list[int]:
@@ -615,19 +621,19 @@ def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dic
             finally:
                 if args.keep:
                     with suppress(KeyboardInterrupt):
-                        input(f"{directory} is there until you press Enter. ")
+                        input(f"{directory} is kept until you press Enter. ")
                 pair.stop()
 
 
 def main() -> int:
     parser = build_option_parser(
         __doc__,
-        only=("", f"events with this word: {', '.join(FAILOVER_EVENTS)}"),
+        only=("", f"only the events that contain this word: {', '.join(FAILOVER_EVENTS)}"),
         calls=60,
-        token=(1_000, "Corosync's, milliseconds"),
+        token=(1_000, "Corosync's token timeout in milliseconds"),
     )
     parser.add_argument("layouts", nargs="*", metavar="LAYOUT", help=", ".join(HA_LAYOUTS))
-    parser.add_argument("--keep", action="store_true", help="wait before all is removed")
+    parser.add_argument("--keep", action="store_true", help="wait for Enter before cleaning up")
     args = parser.parse_args()
     for package in ("proxy", "workers"):  # as pip does; otherwise each start would compile them
         compileall.compile_dir(PROJECT_ROOT / package, quiet=1)

@@ -305,14 +305,19 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
         calls=400,
         rate=(20.0, "callers per second"),
         kills=40,
-        pause=(1.0, "mean seconds between two steps of somebody"),
+        pause=(1.0, "mean think time in seconds"),
         seed=int(time.time()),
-        stories=(",".join(CDR_COUNT_BY_SCENARIO), "which are told in turn"),
+        stories=(",".join(CDR_COUNT_BY_SCENARIO), "scenarios to run in turn"),
     )
     parser.add_argument(
-        "--way", choices=POLICY_LINE_BY_CALL_MODE, default="plain", help="what the sides see"
+        "--way",
+        choices=POLICY_LINE_BY_CALL_MODE,
+        default="plain",
+        help="plain proxy, topology hiding or B2BUA",
     )
-    parser.add_argument("--music", action="store_true", help="a media server plays to who waits")
+    parser.add_argument(
+        "--music", action="store_true", help="play music on hold from a media server"
+    )
     return parser.parse_args(argv)
 
 

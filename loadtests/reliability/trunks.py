@@ -85,7 +85,7 @@ class CallAttempt(OutgoingCall):
         self.transaction.send()
         final = await self.transaction.next_response(200, 2 * TRANSACTION_TIMEOUT_S)
         if final is None:
-            self.record_failure("no final answer")
+            self.record_failure("no final response")
         elif final.status == 200:
             await self.ack_talk_and_hang_up(final)
         else:
@@ -266,7 +266,7 @@ class TrunkLimitRun:
                     break
                 self.rejections_with_idle_carrier += 1
             else:
-                self.counters.failures.append(f"node {node.node_number} gets no place")
+                self.counters.failures.append(f"node {node.node_number} gets no quota")
             phone_socket.close()
 
     async def kill_worker(self) -> None:
@@ -294,7 +294,7 @@ class TrunkLimitRun:
         wait_started_at = time.monotonic()
         await asyncio.to_thread(
             self.wait_for_condition,
-            "places are missing",
+            "the quotas do not add up to the limit",
             lambda: sum(map(gateway_quota, nodes)) == self.args.limit,
         )
         quota_wait_s = time.monotonic() - wait_started_at
@@ -377,9 +377,9 @@ def parse_arguments(*argv: str) -> argparse.Namespace:
     """Parse the command line."""
     parser = build_option_parser(
         __doc__,
-        attempts=(1_000, "at once, in each round"),
-        limit=(30, "calls that the carrier takes"),
-        seconds=(5.0, "that phones go on calling"),
+        attempts=(1_000, "simultaneous attempts per round"),
+        limit=(30, "the carrier's limit of concurrent calls"),
+        seconds=(5.0, "seconds for which phones keep redialling"),
         seed=int(time.time()),
     )
     parser.add_argument("--brief", action="store_true", help="the first two rounds only")

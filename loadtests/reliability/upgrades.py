@@ -181,7 +181,7 @@ class UpgradeTestRun:
             not (versions := set(self.server.versions_by_pid().values())) or versions - old_versions
         ):
             if time.monotonic() > deadline:
-                self.problems.append(f"not undone: {self.server.versions_by_pid()}")
+                self.problems.append(f"not rolled back: {self.server.versions_by_pid()}")
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
         self.expected_restarts += self.count_restarts() - restarts_before
@@ -297,14 +297,23 @@ if __name__ == "__main__":
         __doc__,
         times=20,
         rate=(1_000.0, "operations per second"),
-        pause=(2.0, "seconds between two"),
+        pause=(2.0, "seconds between upgrades"),
         phones=200,
         calls_per_second=20.0,
-        gap=(0.2, "seconds without an answer"),
+        gap=(0.2, "maximum seconds without a response"),
         seed=int(time.time()),
     )
-    parser.add_argument("--picture", type=Path, help="draw memory and descriptors here (PNG)")
-    parser.add_argument("--first", type=Path, help="sources of the version to begin with")
-    parser.add_argument("--failing", action="store_true", help="before each one that is undone")
-    parser.add_argument("--reloads", type=float, metavar="SECONDS", help="SIGHUP so often as well")
+    parser.add_argument(
+        "--picture", type=Path, help="PNG file for a chart of memory and descriptors"
+    )
+    parser.add_argument("--first", type=Path, help="compiled source tree of the first version")
+    parser.add_argument(
+        "--failing", action="store_true", help="precede each upgrade with a failing one"
+    )
+    parser.add_argument(
+        "--reloads",
+        type=float,
+        metavar="SECONDS",
+        help="also send SIGHUP at this interval in seconds",
+    )
     sys.exit(run_and_report(run, parser.parse_args()))

@@ -133,8 +133,8 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         phones=100_000,
-        times=(1, "how often; the slowest counts"),
-        limit=(2.0, "seconds until it must answer"),
+        times=(1, "number of restarts; the slowest counts"),
+        limit=(2.0, "maximum seconds until the first response"),
     )
     parser.add_argument("--how", choices=("everything", "supervisor"), default="everything")
     sys.exit(run_and_report(run, parser.parse_args()))

@@ -138,7 +138,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
         and not report["tracebacks"]
     )
     if args.picture:
-        title = f"{args.phones} telephones with digest within {args.seconds:.0f} s"
+        title = f"{args.phones} phones with digest within {args.seconds:.0f} s"
         draw_timeline(to_timeline(read_progress(path)), args.picture, title)
     return report, passed
 
@@ -146,14 +146,14 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
 def print_table(report: dict[str, Any]) -> None:
     """Print the main results as a table."""
     rows = {
-        "telephones registered": f"{report['registered']} of {report['phones']}",
-        "all were after, s": f"{report['seconds']:.1f}",
+        "phones registered": f"{report['registered']} of {report['phones']}",
+        "time until all were registered, s": f"{report['seconds']:.1f}",
         "from power-on to registered, ms: p50, p95, p99, worst": ", ".join(
             f"{report[name]:.1f}" for name in ("p50_ms", "p95_ms", "p99_ms", "max_ms")
         ),
-        "challenged; repeated by timer E": f"{report['challenged']}; {report['resent']}",
+        "challenged; retransmitted (timer E)": f"{report['challenged']}; {report['resent']}",
         "503; gave up after 32 s": f"{report['told_to_wait']}; {report['timed_out']}",
-        "processor time, s": ", ".join(
+        "CPU time, s": ", ".join(
             f"{role} {cpu:.1f}" for role, cpu in report["server_cpu_s"].items() if cpu >= 0.05
         ),
         "lost by the kernel; processes replaced": (
@@ -168,11 +168,13 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         phones=100_000,
-        seconds=(30.0, "within which all come to life"),
+        seconds=(30.0, "seconds within which all phones start"),
         within=(90.0, "seconds for all to register"),
         workers=2,
-        lines=(64, "sockets that the telephones share"),
-        mode=("single-instance-no-db", "of [storage]"),
+        lines=(64, "sockets that the phones share"),
+        mode=("single-instance-no-db", "the value of [storage] mode"),
     )
-    parser.add_argument("--picture", type=Path, help="draw rate, latency and events here (PNG)")
+    parser.add_argument(
+        "--picture", type=Path, help="PNG file for a chart of rate, latency and events"
+    )
     sys.exit(run_and_report(run, parser.parse_args(), print_table))

@@ -285,8 +285,8 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         phones=10_000,
-        watchers=(10, "of each phone"),
-        rate=(50.0, "calls a second"),
-        seconds=(15, "in which calls begin, each time"),
+        watchers=(10, "watchers per phone"),
+        rate=(50.0, "calls per second"),
+        seconds=(15, "seconds of new calls in each phase"),
     )
     sys.exit(run_and_report(run_benchmark, parser.parse_args()))

@@ -67,7 +67,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[Report, bool]:
 
 def main() -> int:
     parser = build_option_parser(__doc__, seconds=60.0)
-    parser.add_argument("--alone", action="store_true", help="no cluster")
+    parser.add_argument("--alone", action="store_true", help="run one node without a cluster")
     return run_and_report(run, parser.parse_args())
 
 

@@ -246,7 +246,7 @@ def main() -> None:
                 *TCP_TLS_OPERATIONS,
             )
         ),
-        help="operations, with commas",
+        help="comma-separated operations",
     )
     views = ("module", "function", "inclusive", "interpreted")
     parser.add_argument("--by", choices=views, help="also show a profile")

@@ -123,8 +123,8 @@ def describe_rate_check_cost(algorithm: int) -> str:
             pipes.check_request(b"load", limit, algorithm, 1_000_000)
         descriptions.append((time.perf_counter_ns() - start_ns) / TIMED_RATE_CHECK_COUNT)
     return (
-        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {descriptions[0]:4.0f} ns admits, "
-        f"{descriptions[1]:4.0f} ns refuses"
+        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {descriptions[0]:4.0f} ns to admit, "
+        f"{descriptions[1]:4.0f} ns to reject"
     )
 
 
@@ -150,7 +150,9 @@ def describe_flood_guard_cost() -> str:
 
 def main() -> int:
     """Print the tables and return 1 if a limit was exceeded."""
-    parser = build_option_parser(__doc__, workers=4, seconds=4, limit=(200, "per second"))
+    parser = build_option_parser(
+        __doc__, workers=4, seconds=4, limit=(200, "admitted requests per second")
+    )
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         results = [

@@ -164,10 +164,10 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
     """
     shed = results["shed"]
     untimed_criteria = {
-        "everything within calls was served": results["byes"] == results["byes_answered"] > 0,
-        "work was turned away and counted": sum(shed.values()) > 0,
+        "every BYE got a response": results["byes"] == results["byes_answered"] > 0,
+        "load was shed and counted": sum(shed.values()) > 0,
         "no worker was replaced": results["restarts"] == 0,
-        "no fault of ours was found": results["internal_errors"] == 0,
+        "no internal error occurred": results["internal_errors"] == 0,
     }
     if untimed:
         return untimed_criteria
@@ -175,11 +175,11 @@ def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, 
         # timed only: a starved process drops packets
         "nothing was lost in queues": results["receive_drops"] == 0,
         f"goodput is {MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"] >= MIN_GOODPUT_RATIO,
-        f"p99 of what was admitted is {MAX_P99_LATENCY_MS:.0f} ms": max(
+        f"p99 of admitted requests is at most {MAX_P99_LATENCY_MS:.0f} ms": max(
             results["setup_p99_ms"], results["refresh_p99_ms"]
         )
         <= MAX_P99_LATENCY_MS,
-        f"all is well after {MAX_RECOVERY_S:.0f} s": results["calm_after_s"] <= MAX_RECOVERY_S,
+        f"shedding stops within {MAX_RECOVERY_S:.0f} s": results["calm_after_s"] <= MAX_RECOVERY_S,
         "memory is flat": results["growth_bytes"] <= MAX_MEMORY_GROWTH_BYTES,
         "the generator kept up": results["generator_lag_ms"] < MAX_P99_LATENCY_MS
         and not results["skipped"],
@@ -276,7 +276,7 @@ def main() -> int:
     parser.add_argument("--untimed", action="store_true")
     args = parser.parse_args()
     if args.untimed and not args.rate:
-        parser.error("--untimed needs a --rate, for nothing is measured")
+        parser.error("--untimed needs a --rate, because the capacity is not measured")
     with tempfile.TemporaryDirectory(prefix="overload-") as directory:
         results = run(args, Path(directory))
     verdict = evaluate_pass_criteria(results, args.untimed)

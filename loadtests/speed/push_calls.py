@@ -229,9 +229,9 @@ if __name__ == "__main__":
     parser = build_option_parser(
         __doc__,
         phones=20_000,
-        rate=(200, "calls a second to them"),
-        seconds=(10.0, "that they are called"),
-        answer_s=(5.0, "that the push service takes"),
+        rate=(200, "calls per second to suspended apps"),
+        seconds=(10.0, "seconds for which they are called"),
+        answer_s=(5.0, "response time of the push service"),
         seed=1,
     )
     sys.exit(run_and_report(run_benchmark, parser.parse_args()))

@@ -283,7 +283,7 @@ def wait_until_all_replicated(first: ClusterNode, second: ClusterNode, phones: i
     """Wait until the second node has all phones."""
     if not wait_until(lambda: second.registered_user_count() >= phones, WAIT_TIMEOUT_S, 0.005):
         raise ServerFailed(
-            f"only some phones came: {first.cluster_status()} {second.cluster_status()}"
+            f"incomplete replication: {first.cluster_status()} {second.cluster_status()}"
         )
 
 
@@ -294,9 +294,9 @@ def main() -> int:
         seconds=6.0,
         rounds=3,
         phones=100_000,
-        rate=(2_000, "REGISTERs a second beside a sync"),
+        rate=(2_000, "REGISTER rate during a sync"),
     )
-    parser.add_argument("--only", choices=("cost", "lag", "sync"), help="one part alone")
+    parser.add_argument("--only", choices=("cost", "lag", "sync"), help="run only this part")
     args = parser.parse_args()
     parts = (args.only,) if args.only else ("cost", "lag", "sync")
     results: MeasurementsByName = {}

@@ -72,7 +72,9 @@ def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.P
 def main() -> int:
     parser = build_option_parser(__doc__, users=300, seconds=60)
     parser.add_argument("scenario", choices=LOCUST_CLASS_BY_SCENARIO)
-    parser.add_argument("--picture", type=Path, help="draw rate, latency and failures here (PNG)")
+    parser.add_argument(
+        "--picture", type=Path, help="PNG file for a chart of rate, latency and failures"
+    )
     args = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="scenario-") as directory,

@@ -225,7 +225,12 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--json", type=Path, help="write everything measured to this file")
     parser.add_argument("--chart", type=Path, help="draw the CPU times in this PNG file")
-    parser.add_argument("--opensips", default="", metavar="PROGRAM", help="instead of Kamailio")
+    parser.add_argument(
+        "--opensips",
+        default="",
+        metavar="PROGRAM",
+        help="compare with this OpenSIPS instead of Kamailio",
+    )
     args = parser.parse_args()
     names = [
         name for word in args.rows.split(",") for name in BENCHMARK_CASES_BY_GROUP.get(word, [word])

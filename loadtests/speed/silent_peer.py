@@ -127,8 +127,8 @@ def run_benchmark(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
 def main() -> int:
     parser = build_option_parser(
         __doc__,
-        seconds=(120.0, "how long it is silent"),
-        rate=(1_000, "REGISTERs a second meanwhile"),
+        seconds=(120.0, "duration of the peer's outage"),
+        rate=(1_000, "REGISTERs per second during the outage"),
     )
     parser.add_argument("--how", choices=("dead", "frozen", "cut"), default="frozen")
     args = parser.parse_args()

@@ -115,10 +115,10 @@ def measure_commit_throughput(directory: Path, server: MariaDb, args: argparse.N
     best_rate, threshold = max(single_rate, single_rate_after), args.bar or MIN_GROUP_COMMIT_SPEEDUP
     print(f"single-row commits/s   {single_rate:8.0f} before, {single_rate_after:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
-    print(f"processor time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")
+    print(f"CPU time, sipherd {float(result['server_cpu_us']):7.1f} us per REGISTER")
     for name, seconds in cpu_used.items():  # includes the initial registration of all phones
         us_per_register = seconds * 1e6 / (result["done"] + args.phones)
-        print(f"processor time, {name:15} {us_per_register:5.1f} us per REGISTER")
+        print(f"CPU time, {name:15} {us_per_register:5.1f} us per REGISTER")
     print(f"rows per transaction   {rows:8.1f}")
     print(f"ratio                  {rate / best_rate:8.2f}   (bar {threshold})")
     return rate >= threshold * best_rate
@@ -151,7 +151,7 @@ def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.N
     threshold = args.bar or MAX_STARTUP_LOAD_TIME_S
     print(f"rows                   {phones:8d}{'  MISSING ' + str(missing) if missing else ''}")
     print(f"seconds until loaded   {elapsed_s:8.2f}   (bar {threshold})")
-    print(f"processor seconds      {cpu:8.2f}")
+    print(f"CPU seconds            {cpu:8.2f}")
     return elapsed_s <= threshold and not missing
 
 

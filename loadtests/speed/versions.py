@@ -85,8 +85,13 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[dict[str, Any], bool
 
 if __name__ == "__main__":
     parser = build_option_parser(
-        __doc__, pairs=80, starts=(4, "of both servers"), seconds=(0.25, "of each run")
+        __doc__,
+        pairs=80,
+        starts=(4, "number of starts of both servers"),
+        seconds=(0.25, "duration of each run"),
     )
     parser.add_argument("directory", type=Path, help="the other version's tree")
-    parser.add_argument("--rows", default="options,refresh,call", help="separated by commas")
+    parser.add_argument(
+        "--rows", default="options,refresh,call", help="comma-separated benchmark cases"
+    )
     sys.exit(run_and_report(run, parser.parse_args()))

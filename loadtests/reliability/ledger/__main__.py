@@ -240,7 +240,7 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[Report, bo
 def main() -> int:
     parser = build_option_parser(
         __doc__,
-        faults=(DEFAULT_FAULTS, "in this order"),
+        faults=(DEFAULT_FAULTS, "the faults to inject, in order"),
         seconds=(8.0, "the duration of each fault"),
         rate=(3.0, "calls per second"),
         seed=1,
