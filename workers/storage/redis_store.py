@@ -97,9 +97,9 @@ class Store(KeyValueLocationStore):
         """
         keys: list[Any] = [CHANGE_STREAM_KEY]
         values: list[Any] = [MAX_CHANGE_STREAM_ENTRIES]
-        for aor, expected_version, (version, text, expires_at) in changes:
+        for aor, old_version, (version, text, expires_at) in changes:
             keys.append(LOCATION_KEY_PREFIX + aor)
-            values += (aor, expected_version, version, expires_at, text)
+            values += (aor, old_version, version, expires_at, text)
         conflicts = self._compare_and_set_script(keys, values)
         return {
             changes[index].aor: text

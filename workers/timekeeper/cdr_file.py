@@ -113,9 +113,9 @@ class CdrFile:
 
     def _add_to_duplicate_filter(self, lines: list[bytes]) -> None:
         recent, order = self._recent_cdr_fingerprints, self._cdr_fingerprints_oldest_first
-        fingerprints = [_cdr_fingerprint(line) for line in lines]
-        recent.update(fingerprints)
-        order.extend(fingerprints)
+        new_fingerprints = [_cdr_fingerprint(line) for line in lines]
+        recent.update(new_fingerprints)
+        order.extend(new_fingerprints)
         for _ in range(len(order) - MAX_CDRS_IN_DUPLICATE_FILTER):
             recent.discard(order.popleft())
 
