@@ -145,6 +145,11 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
     arguments = [text for flag, text in options.items() if flag in argument_text(scope, call)]
     scope.emit_line(f"request.hide_topology({', '.join(arguments)})")
     scope.add_facts(removed=[Fact.NOT_RECORD_ROUTED])
+    if "REGISTER" in scope.flow_state.methods:
+        severity = SEVERITY_MINOR if "save(" in scope.script_text else SEVERITY_ROUTING
+        scope.add_report_note("a relayed REGISTER keeps its Via and Contact", severity)
+    if re.search(r"(?:(?:append|insert)_hf|subst)\W+Contact\b", scope.script_text):
+        scope.add_report_note("the hidden Contact replaces the one that the script writes")
     if scope.flow_state.methods & {"SUBSCRIBE", "REFER"}:
         mark_script(scope, _HIDES_SUBSCRIPTIONS_KEY)
     return TRUE_LITERAL
