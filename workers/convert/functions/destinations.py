@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from workers.convert.functions.external_lookups import sql_query_code
 from workers.convert.language.arguments import (
     CallTranslator,
     argument_text,
@@ -47,24 +48,17 @@ from workers.convert.output.code import (
     constant_number,
     constant_value,
     negate_expression,
-    quote_python_string,
 )
 from workers.convert.runtime.values import number_of
 from workers.convert.script.grammar import Call, format_expression
 from workers.convert.tables.functions import FUNCTION_MAP
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 
-GATEWAY_SELECTION_FACTS: Final = (
-    Fact.GATEWAY_SELECTED,
-    Fact.GATEWAY_IN_REQUEST_URI,
-    Fact.GATEWAY_FROM_DR_RULES,
-)
+_GATEWAY_FACTS: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_REQUEST_URI)
 _DESTINATION_IS_GATEWAY_EXPRESSION: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL_TYPE
 )
-NOTE_ACK_IGNORES_DESTINATION: Final = (
-    "an ACK does not get this destination: it follows its dialog's Route"
-)
+_ACK_NOTE: Final = "an ACK does not get this destination: it follows its dialog's Route"
 TARGET_UNCHANGED_FACT: Final = "no assignment has named a new target since the last relay"
 _CLEAR_DESTINATION_STATEMENT: Final = 'request.values["destination"] = None'
 _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
@@ -77,7 +71,6 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     """Translate `$ru` and its parts, which are null in a reply route."""
     if scope.context == REPLY_ROUTE_CONTEXT:
         return NONE_LITERAL
-    _report_uri_rewrite_at_relay(scope)
     is_kamailio = scope.is_kamailio
     port = PythonExpression("port_of(request.uri)", INT_TYPE)
     transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
@@ -91,14 +84,6 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
     }.get(variable.variable_class, PythonExpression("str(request.uri)", STR_TYPE))
 
 
-def _report_uri_rewrite_at_relay(scope: TranslationScope) -> None:
-    if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
-        text = (
-            "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
-        )
-        scope.add_report_note(text)
-
-
 def report_ack_ignores_destination(
     scope: TranslationScope, severity: str = SEVERITY_ROUTING
 ) -> None:
@@ -106,7 +91,7 @@ def report_ack_ignores_destination(
     whereas sipherd does not.
     """
     if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.ACK_TAKES_SAME_PATH):
-        scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION, severity)
+        scope.add_report_note(_ACK_NOTE, severity)
 
 
 def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
@@ -118,19 +103,18 @@ def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> 
     scope.emit_line(text)
     scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED, removed=[TARGET_UNCHANGED_FACT])
     if not changes_host:
-        _report_uri_rewrite_at_relay(scope)
         return TRUE_LITERAL
     report_ack_ignores_destination(scope)
     if scope.may_have_fact(Fact.GATEWAY_IN_REQUEST_URI):  # the new URI replaces that gateway
         scope.emit_guarded(_DESTINATION_IS_GATEWAY_EXPRESSION, _CLEAR_DESTINATION_STATEMENT)
-        scope.add_facts(removed=GATEWAY_SELECTION_FACTS[1:])
+        scope.add_facts(removed=[Fact.GATEWAY_IN_REQUEST_URI])
     return TRUE_LITERAL
 
 
 def _assign_uri(scope: TranslationScope, variable: ParsedVariable, code: PythonExpression) -> None:
     if variable.variable_class == "rU":
-        if scope.is_kamailio and constant_number(code) is not None:
-            scope.add_report_note("Kamailio rejects a number for $rU; here it is assigned")
+        if constant_number(code) is not None:
+            scope.add_report_note("the original rejects a number for $rU; here it is assigned")
         _emit_uri_change(scope, f"change_user(request, {as_str(code).text})", False)
     elif variable.variable_class == "rd":
         _emit_host_change(scope, as_str(code), "request.uri.port")
@@ -235,11 +219,11 @@ def _build_uri_query(
 ) -> PythonExpression:
     """Return code that sets the Request-URI from the table that is the call's first argument."""
     tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
-    values = ", ".join(f"{name}={translate_variable(scope, value).text}" for name, value in keys)
-    statement = f"SELECT {columns} FROM {argument_text(scope, call)} WHERE {tests}"
+    values = {name: translate_variable(scope, variable).text for name, variable in keys}
+    statement = f"SELECT {columns} FROM {argument_text(scope, call)} WHERE {tests} LIMIT 1"
     scope.add_facts(Fact.URI_OR_NEXT_HOP_CHANGED)
-    query = f"await request.sql_query({quote_python_string(statement)}, {values})"
-    return PythonExpression(f"set_uri_from_row(request, {query})", BOOL_TYPE)
+    text = f"set_uri_from_row(request, {sql_query_code(statement, values)})"
+    return PythonExpression(text, BOOL_TYPE)
 
 
 def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -344,7 +328,7 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
         else:
             scope.emit_line(_CLEAR_DESTINATION_STATEMENT)
             report_ack_ignores_destination(scope)
-            scope.add_facts(removed=GATEWAY_SELECTION_FACTS)
+            scope.add_facts(removed=_GATEWAY_FACTS)
         return
     value = code.text if code.kind == OPTIONAL_STR_TYPE else as_str(code).text
     if scope.may_have_fact(Fact.MULTIPLE_BRANCHES):  # it may follow lookup()
@@ -352,9 +336,7 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
     else:
         scope.emit_line(f'request.values["destination"] = {value}')
     report_ack_ignores_destination(scope)
-    if scope.may_have_fact(Fact.GATEWAY_FROM_DR_RULES):
-        scope.add_report_note("the next hop replaces the gateway and its Request-URI")
-    removed = [*GATEWAY_SELECTION_FACTS, TARGET_UNCHANGED_FACT]
+    removed = [*_GATEWAY_FACTS, TARGET_UNCHANGED_FACT]
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, removed=removed)
 
 
@@ -411,7 +393,7 @@ def _emit_set_send_socket(scope: TranslationScope, socket: PythonExpression) -> 
     if not scope.is_kamailio and re.search(r"(?i)\W(tcp|tls|wss?):", socket.text):
         scope.add_report_note("the socket does not select the transport: put it in the URI")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
-    scope.add_facts(Fact.NEXT_HOP_SET, Fact.SEND_SOCKET_SET)
+    scope.add_facts(Fact.NEXT_HOP_SET)
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:

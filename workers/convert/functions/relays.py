@@ -8,7 +8,6 @@ from typing import Final
 
 from workers.convert.functions.access import report_ignored_auth_failure
 from workers.convert.functions.destinations import (
-    GATEWAY_SELECTION_FACTS,
     TARGET_UNCHANGED_FACT,
     emit_relay_option,
     report_ack_ignores_destination,
@@ -49,7 +48,6 @@ from workers.convert.output.code import (
     INT_TYPE,
     NONE_LITERAL,
     NOT_PRECEDENCE,
-    OPTIONAL_STR_TYPE,
     STR_TYPE,
     TRUE_LITERAL,
     PythonExpression,
@@ -194,10 +192,6 @@ def _report_t_relay_differences(scope: TranslationScope, has_failure_route: bool
     The differences depend on what the script has done to the request before the relay.
     """
     path = scope.flow_state
-    if path.request_types_with_fact(Fact.GATEWAY_FROM_DR_RULES) and path.request_types_with_fact(
-        Fact.SEND_SOCKET_SET
-    ):
-        scope.add_report_note("set the socket on the gateway, or dr_rules does not apply")
     if scope.context == REQUEST_ROUTE_CONTEXT and path.reachable_request_types_mask & ~(
         path.request_types_with_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
         | path.request_types_with_fact(Fact.REQUEST_RELAYED)
@@ -337,7 +331,7 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
         *[Fact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
     if kind == "failure_route" and not scope.is_kamailio:
-        removed += GATEWAY_SELECTION_FACTS[1:]
+        removed.append(Fact.GATEWAY_IN_REQUEST_URI)
     has_effect = False
     added = [Fact.REQUEST_RELAYED, TARGET_UNCHANGED_FACT] * (kind == "failure_route")
     state = scope.flow_state.with_facts(added, removed)
@@ -454,7 +448,7 @@ def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonE
     if is_status:
         return PythonExpression(_FAILURE_STATUS_EXPR, INT_TYPE)
     return PythonExpression(
-        f'getattr({_FAILURE_RESULT_EXPR}.response, "reason", None)', OPTIONAL_STR_TYPE
+        f'getattr({_FAILURE_RESULT_EXPR}.response, "reason", "Request Timeout")', STR_TYPE
     )
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     # defined by the converted policy
     IS_KAMAILIO = IS_OLD_OPENSIPS = IS_DOMAIN_IN_AOR = HAS_FAILURE_ROUTES = USES_RELAY_TO = True
-    IGNORES_USER_CASE = True
+    IGNORES_USER_CASE = STORES_RECEIVED = True
     RELAY_OPTIONS: dict[str, Any] = {}
 
 
@@ -57,7 +57,7 @@ def lookup(
     if not contacts:
         return False
     first = contacts[0]
-    if not (IS_KAMAILIO or first.behind_nat or first.path) and request.values.get("destination"):
+    if not (IS_KAMAILIO or has_received(first) or first.path) and request.values.get("destination"):
         first.next_hop = current_target(request).next_hop  # OpenSIPS keeps $du
     request.uri, request.values["destination"] = first.uri, first
     request.values["socket"] = None  # a contact has its own
@@ -93,12 +93,17 @@ def change_host(request: sipherd.Request, text: str, port: int | None = None) ->
         request.uri = re.sub(r"^(?:.*@)?[^;]*", lambda at: f"{at[0]};{added}", str(request.uri))
 
 
+def has_received(contact: sipherd.Target) -> bool:
+    """Return True if the original has stored a contact's source address, and puts it into `$du`."""
+    return STORES_RECEIVED and contact.behind_nat and bool(contact.received)
+
+
 def destination_uri(request: sipherd.Request) -> str | None:
     """Return `$du`, the URI of the next hop, or None if the request goes to its Request-URI."""
     destination = request.values.get("destination")
     if isinstance(destination, sipherd.Target):
         path = re.search("<(.*?)>", destination.path or "")
-        received = destination.behind_nat and destination.received and f"sip:{destination.received}"
+        received = f"sip:{destination.received}" if has_received(destination) else None
         destination = destination.next_hop or (path[1] if path else received)
     elif not destination and request.has_route:
         destination = request.next_hop
@@ -119,7 +124,7 @@ def current_target(request: sipherd.Request) -> sipherd.Target:
     if not isinstance(target, sipherd.Target):
         target = sipherd.Target(uri, next_hop=getattr(target, "uri", target) or None)
     elif (target.uri.host, target.uri.port) != (uri.host, uri.port) and (
-        "attempts" in request.values or not (target.behind_nat or target.path)
+        "attempts" in request.values or not (has_received(target) or target.path)
     ):
         target = sipherd.Target(uri, next_hop=target.next_hop)
     elif target.uri != uri:
@@ -132,8 +137,7 @@ def append_branch(request: sipherd.Request, uri: str | None = None) -> None:
     """Implement `append_branch()`: add a target. Without `uri`, it takes over `$du` and `$fs`."""
     target = current_target(request)
     if uri:
-        socket = request.values.get("socket")
-        target = sipherd.Target(uri, next_hop=destination_uri(request), socket=socket)
+        target = sipherd.Target(uri, next_hop=target.next_hop, socket=request.values.get("socket"))
     else:
         request.values["destination"] = request.values["socket"] = None
     request.values.setdefault("branches", []).append(target)
@@ -239,7 +243,7 @@ async def relay_with_routes(
     request: sipherd.Request, next_hop: str | None = None, needs_new_target: bool = False
 ) -> bool:
     """Implement `t_relay()` with its branch and failure routes. Return False if nothing is sent."""
-    values, targets = request.values, None
+    values, targets, on_reply = request.values, None, request.values.get("on_reply")
     if values.get("failure") is not None and not can_relay_again(request, needs_new_target):
         return False
     on_branch = values.pop("on_branch", None) if IS_KAMAILIO else values.get("on_branch")
@@ -261,6 +265,8 @@ async def relay_with_routes(
     if on_failure or not isinstance(relaying, sipherd.RelayResult):
         result = await relaying
         if on_failure and result.status >= 300:
+            if not IS_KAMAILIO:  # a reply route that a branch_route sets ends with its branch
+                values["on_reply"] = on_reply
             await run_failure_route(request, on_failure, result)
     return True
 
