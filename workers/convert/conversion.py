@@ -54,7 +54,7 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
     translated = {
         first for first, _, _ in (*report.verdicts_with_line_ranges, *report.overriding_verdicts)
     }
-    routes = {(each.route_type, each.name): each for each in parsed.blocks}
+    routes = {(block.route_type, block.name): block for block in parsed.blocks}
     for first, last in parsed.unparsed_lines:
         report.record_verdict(first, last, VERDICT_NEEDS_DECISION, "unrecognised syntax")
     for block in parsed.blocks:
@@ -89,9 +89,7 @@ def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
         gaps.append("Check the TLS destinations: their certificates must now name their hosts.")
     if values.keys() & {"topoh.so", "topos.so"} and "hide_topology(" not in policy:
         gaps.append("Call request.hide_topology() in routing.py: the original hides every call.")
-    if settings.get_setting("dialog", "cdr_file") and not _DIALOG_TRACKING_CALL_PATTERN.search(
-        policy
-    ):
+    if settings.get_setting("dialog", "cdr_file") and not _TRACKING_PATTERN.search(policy):
         gaps.append(NOTE_DIALOGS_NOT_TRACKED)
     return gaps
 
@@ -139,9 +137,9 @@ def _convert(
     report.verdicts_with_line_ranges += route_report.verdicts_with_line_ranges
     report.overriding_verdicts += route_report.overriding_verdicts
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
-    found = find_periodic_routes(parsed.blocks, parsed.settings)
+    periodic = find_periodic_routes(parsed.blocks, parsed.settings)
     clock = build_periodic_functions(
-        found, parsed.blocks, preprocessor.lines, preprocessor.defines, translator, report
+        periodic, parsed.blocks, preprocessor.lines, preprocessor.defines, translator, report
     )
     policy_builder = PolicyBuilder(translator, title, clock)
     policy = policy_builder.build_source_text()
@@ -220,9 +218,7 @@ _DATABASE_USE_PATTERN: Final = re.compile(
     r"\.(?:authorize\((?![^)]*password=)|(?:alias_lookup|check_source_address|check_trusted|routes"
     r"|sql_query|translate)\(|source_group)"
 )
-_DIALOG_TRACKING_CALL_PATTERN: Final = re.compile(
-    r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)"
-)
+_TRACKING_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)")
 # Route types that run only if another route names them.
 ROUTE_TYPES_RUN_BY_REFERENCE: Final = ("route", "failure_route", "branch_route", "onreply_route")
 
@@ -243,15 +239,8 @@ def _collect_line_reports(
     for remark in preprocessor.notes:
         verdict = VERDICT_NEEDS_DECISION if remark.needs_manual_review else VERDICT_NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
-    lines = {
-        all_line.location: all_line
-        for all_line in preprocessor.all_lines
-        if all_line.location in verdicts
-    }
-    return [
-        SourceLineVerdict(line, _merge_verdicts(verdicts[line_index]))
-        for line_index, line in lines.items()
-    ]
+    lines = {line.location: line for line in preprocessor.all_lines if line.location in verdicts}
+    return [SourceLineVerdict(line, _merge_verdicts(verdicts[key])) for key, line in lines.items()]
 
 
 def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
@@ -264,8 +253,5 @@ def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
     if not decisions:
         return min(entries, key=lambda item: item.verdict != VERDICT_CONVERTED)
     text = "; ".join(dict.fromkeys(item.explanation for item in decisions))
-    return ReportEntry(
-        VERDICT_NEEDS_DECISION,
-        text,
-        min((item.severity for item in decisions), key=SEVERITIES.index),
-    )
+    severity = min((item.severity for item in decisions), key=SEVERITIES.index)
+    return ReportEntry(VERDICT_NEEDS_DECISION, text, severity)

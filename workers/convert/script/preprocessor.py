@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from functools import partial
 from operator import eq, ge, gt, le, lt, ne
 from pathlib import Path
@@ -16,14 +15,7 @@ from workers.convert.script.tokens import MAX_DEFINE_DEPTH
 MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
 MAX_LINES: Final = 200_000
 _COMPARISON_PATTERN: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
-_IFEXP_COMPARISON_OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
-    "==": eq,
-    "!=": ne,
-    "<": lt,
-    "<=": le,
-    ">": gt,
-    ">=": ge,
-}
+_IFEXP_OPERATORS: Final = {"==": eq, "!=": ne, "<": lt, "<=": le, ">": gt, ">=": ge}
 _PREDEFINED_VERSIONS: Final = {"KAMAILIO_VERSION": "5008000"}
 
 _DIALECTS: Final = "KAMAILIO|OPENSER|OPENSIPS|SER|ALL|MAXCOMPAT"
@@ -44,9 +36,7 @@ _COMMENT_SCANNERS: Final = (
 _STRING_OR_VARIABLE_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
 _IDENTIFIER_PATTERN: Final = re.compile(r"\w+")
 _TEMPLATE_TAG_PATTERN: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
-_TEMPLATE_PLACEHOLDER_PATTERN: Final = re.compile(
-    r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@"
-)
+_PLACEHOLDER_PATTERN: Final = re.compile(r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
 
 
 # Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
@@ -134,16 +124,18 @@ class Preprocessor:
             reason = (
                 f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
             )
-            self.notes.append(PreprocessorNote(self.all_lines[-1], True, reason))
+            self._report(self.all_lines[-1], reason)
+
+    def _report(self, line: SourceLine, text: str) -> None:
+        self.notes.append(PreprocessorNote(line, True, text))
 
     def _read_file(self, path: Path, depth: int) -> None:
         lines = read_source_lines(path, self.script_dir)
         self.file_permissions &= path.stat().st_mode
         if not depth:
             text = "\n".join(line.text for line in lines)
-            self.is_opensips = bool(
-                _OPENSIPS_SCRIPT_PATTERN.search(text)
-            ) and not _KAMAILIO_SCRIPT_PATTERN.search(text)
+            if not _KAMAILIO_SCRIPT_PATTERN.search(text):
+                self.is_opensips = bool(_OPENSIPS_SCRIPT_PATTERN.search(text))
         if lines and not lines[-1].text:
             lines.pop()
         pending = ""
@@ -198,30 +190,21 @@ class Preprocessor:
         if not was_in_comment and (module := _LOADMODULE_PATTERN.match(text)):
             self.defined_names.add(f"MOD_{module[1]}")
         if _TEMPLATE_TAG_PATTERN.search(text):
-            self.notes.append(
-                PreprocessorNote(
-                    line, True, "template syntax: render it first; both branches were kept"
-                )
-            )
+            self._report(line, "template syntax: render it first; both branches were kept")
             text = _TEMPLATE_TAG_PATTERN.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
-            is_code = not was_in_comment and _TEMPLATE_PLACEHOLDER_PATTERN.search(
-                strip_comments(text)
-            )
-            text = _TEMPLATE_PLACEHOLDER_PATTERN.sub(
-                partial(self._fill_placeholder, line, bool(is_code)), text
-            )
+            code = "" if was_in_comment else strip_comments(text)
+            is_code = bool(_PLACEHOLDER_PATTERN.search(code))
+            text = _PLACEHOLDER_PATTERN.sub(partial(self._fill_placeholder, line, is_code), text)
         self.lines.append(line._replace(text=text))
 
     def _fill_placeholder(self, line: SourceLine, is_code: bool, match: re.Match[str]) -> str:
         """Return the value given with `-A` for a template placeholder such as `{{ NAME }}`. Without
         a value, report the placeholder and return its name.
         """
-        name = (
-            "_".join(_IDENTIFIER_PATTERN.findall(next(filter(None, match.groups()), ""))) or "PLACE"
-        )
+        name = "_".join(_IDENTIFIER_PATTERN.findall("".join(match.groups("")))) or "PLACE"
         if is_code and name not in self._command_line_defines:
-            self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+            self._report(line, f"give the value with -A {name}=...")
         return self.defines[name] if name in self._command_line_defines else name
 
     def _include(
@@ -237,17 +220,11 @@ class Preprocessor:
         paths = [item for item in sources if item.is_file()]
         if not paths:
             is_needed = kind == "include_file"
-            reason = (
-                "was not found: add it and convert again"
-                if is_needed
-                else "was not found (optional)"
-            )
-            self.notes.append(PreprocessorNote(line, is_needed, f"{name} {reason}"))
+            advice = ": add it and convert again" if is_needed else " (optional)"
+            self.notes.append(PreprocessorNote(line, is_needed, f"{name} was not found{advice}"))
             return
         if depth == MAX_INCLUDE_DEPTH or len(self.all_lines) > MAX_LINES:
-            self.notes.append(
-                PreprocessorNote(line, True, f"{name} includes itself, or too many files")
-            )
+            self._report(line, f"{name} includes itself, or too many files")
             return
         self.notes.append(PreprocessorNote(line, False, f"included {name}"))
         self._read_file(paths[0], depth + 1)
@@ -269,22 +246,20 @@ class Preprocessor:
         elif directive in ("substdef", "substdefs", "subst"):
             self._on_subst_directive(line, directive, arguments)
         elif not re.fullmatch(_DIALECTS, directive, re.IGNORECASE):
-            self.notes.append(PreprocessorNote(line, True, f"unknown directive {directive}"))
+            self._report(line, f"unknown directive {directive}")
             return
         self.notes.append(PreprocessorNote(line, False, "applied by the preprocessor"))
 
     def _begin_conditional(self, directive: str, arguments: str) -> None:
         if directive == "ifexp":
-            self.ifdef_stack.append(
-                (f"#!ifexp {arguments}", self._evaluate_ifexp(strip_comments(arguments)))
-            )
+            is_active = self._evaluate_ifexp(strip_comments(arguments))
+            self.ifdef_stack.append((f"#!ifexp {arguments}", is_active))
             return
         match = _IDENTIFIER_PATTERN.search(arguments)
         name = match[0] if match else ""
         is_active = (name in self.defined_names) == (directive == "ifdef")
-        self.ifdef_stack.append(
-            (f"{name} is {'not ' if directive == 'ifdef' else ''}defined", is_active)
-        )
+        reason = f"{name} is {'not ' if directive == 'ifdef' else ''}defined"
+        self.ifdef_stack.append((reason, is_active))
 
     def _evaluate_ifexp(self, text: str) -> bool:
         """Evaluate an `#!ifexp` expression: names, comparisons, `!`, `||`, `&&` and parentheses."""
@@ -301,11 +276,10 @@ class Preprocessor:
         if compared := _COMPARISON_PATTERN.fullmatch(plain):
             left, other = (self._defined_value(item) for item in compared.group(1, 3))
             if left.isdigit() and other.isdigit():
-                return _IFEXP_COMPARISON_OPERATORS[compared[2]](int(left), int(other))
+                return bool(_IFEXP_OPERATORS[compared[2]](int(left), int(other)))
             return (left == other) == (compared[2] != "!=")
-        return (plain in self.defined_names or plain.isdigit()) and self._defined_value(
-            plain
-        ) != "0"
+        is_known = plain in self.defined_names or plain.isdigit()
+        return is_known and self._defined_value(plain) != "0"
 
     def _defined_value(self, name: str) -> str:
         return self.defines.get(name, _PREDEFINED_VERSIONS.get(name, name)).strip().strip("\"'")
@@ -322,14 +296,14 @@ class Preprocessor:
         ):
             return
         if "env" in directive:
-            self.notes.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
+            self._report(line, f"give the value with -A {name}=...")
             return
         if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', strip_comments(value)):
-            reason = f"the expression is not evaluated: give its result with -A {name}=..."
-            self.notes.append(PreprocessorNote(line, True, reason))
+            self._report(
+                line, f"the expression is not evaluated: give its result with -A {name}=..."
+            )
         if name in self.defines and any(name in earlier.text for earlier in self.lines):
-            reason = f"the new value of {name} also applies to the lines above"
-            self.notes.append(PreprocessorNote(line, True, reason))
+            self._report(line, f"the new value of {name} also applies to the lines above")
         self.defined_names.add(name)
         self.defines[name] = self._apply_substitutions(strip_comments(value))
 
@@ -342,8 +316,9 @@ class Preprocessor:
         old, flags, definition = parts[0], "".join(parts[2:]), None
         new = self._apply_substitutions(f'"{parts[1]}"')[1:-1].replace(f"\\{text[0]}", text[0])
         if re.search(r"\$\(?\w", new) and old not in self._command_line_defines:
-            reason = f"Kamailio evaluates {new} at its start: give the value with -A {old}=..."
-            self.notes.append(PreprocessorNote(line, True, reason))
+            self._report(
+                line, f"Kamailio evaluates {new} at its start: give the value with -A {old}=..."
+            )
         if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(old):
             self.defined_names.add(old)
             self.substituted_names.add(old)

@@ -23,7 +23,7 @@ from workers.convert.script.grammar import GlobalSetting
 from workers.convert.script.reading import normalize_value
 from workers.convert.settings.converters import SETTING_CONVERTER_BY_MODE, DispatcherEntry
 from workers.convert.settings.listeners import complete_listeners
-from workers.convert.tables.mappings import SEVERITY_ROUTING, NameMapping
+from workers.convert.tables.mappings import SEVERITY_ROUTING
 from workers.convert.tables.settings import (
     ORIGINAL_MODPARAM_DEFAULTS,
     PRECONDITIONS_BY_SETTINGS,
@@ -68,6 +68,7 @@ class SettingsBuilder:
         self.dispatcher_list_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
         self.constants: dict[str, str] = {SCRIPT_IS_KAMAILIO_KEY: ""} if is_kamailio else {}
         self.current_setting = GlobalSetting("", [], 0, 0)
+        self.target: str = ""  # what the current setting becomes, such as "[nat] ping"
         self.listeners: list[str] = []  # as the script has them
         self.referenced_files: dict[str, Path] = {}  # by their names in the script
         # listeners that need a TLS certificate first
@@ -97,8 +98,8 @@ class SettingsBuilder:
                 "\n".join(self.list_values(name)) if is_list else value
             )
         self._add_default_values()
-        if "dispatcher.list_file" in self.script_setting_values and not self.constants.get(
-            "modparam dispatcher.db_url"
+        if self.list_values("dispatcher.list_file") and not any(
+            self.list_values("dispatcher.db_url")
         ):
             self.constants[SCRIPT_USES_DISPATCHER_FILE_KEY] = ""
         # Other settings depend on the listeners, and tls.cfg overrides the parameters of `tls`.
@@ -143,9 +144,7 @@ class SettingsBuilder:
         return ""
 
     def _names_and_values(self, setting: GlobalSetting) -> list[tuple[str, str]]:
-        """Return the names and values of the settings on one script line, with the names that
-        tables/settings.py uses.
-        """
+        """Return the settings on one script line, with the names that tables/settings.py uses."""
         first, second, third, *_ = map(self.resolve_defines, [*setting.values, "", "", ""])
         if setting.name.startswith("modparam"):
             return [(f"{module}.{second}", third) for module in first.split("|")]
@@ -167,7 +166,7 @@ class SettingsBuilder:
         value = self.defines.get(value.strip(), value).strip()
         return re.sub(
             r"\b[A-Z][A-Z0-9_]+\b",
-            lambda found: self.defines.get(found[0], found[0]).strip("\"'"),
+            lambda match: self.defines.get(match[0], match[0]).strip("\"'"),
             value.strip("\"'"),
         )
 
@@ -177,43 +176,39 @@ class SettingsBuilder:
         row = find_setting(name, normalize_value(value.rpartition("]")[2]))
         text, mode = row.sipherd_equivalent, row.conversion_mode
         if mode == "nothing":
-            self.record_verdict(VERDICT_NOTHING_TO_DO, text)
+            self.record_no_effect(text)
         elif words := self._unmet_precondition(name):
-            self.record_verdict(VERDICT_NOTHING_TO_DO, f"matters only to scripts with {words}")
+            self.record_no_effect(f"matters only to scripts with {words}")
         elif mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
-            self.record_verdict(VERDICT_NOTHING_TO_DO, "no route sets this flag")
+            self.record_no_effect("no route sets this flag")
         elif mode == "missing":
             self.report_decision(f"{name}: {text}", row.severity)
         else:
             place = text if mode == "policy" else f"sipherd.toml, {text}"
-            self.record_verdict(VERDICT_CONVERTED, place)
-            SETTING_CONVERTER_BY_MODE[mode](self, row, name, value)
+            self._record_verdict(VERDICT_CONVERTED, place)
+            self.target = text
+            SETTING_CONVERTER_BY_MODE[mode](self, name, value)
 
     def _is_flag_set(self, flag: str) -> bool:
-        return bool(
-            re.search(rf"\bsetflag(?:\(\$|\s|\({re.escape(flag)}\b)", self.route_blocks_source)
-        )
+        pattern = rf"\bsetflag(?:\(\$|\s|\({re.escape(flag)}\b)"
+        return bool(re.search(pattern, self.route_blocks_source))
 
-    def record_verdict(self, verdict: str, text: str, severity: str = SEVERITY_ROUTING) -> None:
-        """Record in the conversion report how the current script setting was converted."""
-        self.report.record_verdict(
-            self.current_setting.first_line, self.current_setting.last_line, verdict, text, severity
-        )
+    def _record_verdict(self, verdict: str, text: str, severity: str = SEVERITY_ROUTING) -> None:
+        lines = self.current_setting.first_line, self.current_setting.last_line
+        self.report.record_verdict(*lines, verdict, text, severity)
+
+    def record_no_effect(self, reason: str) -> None:
+        """Note in the conversion report why the current script setting needs no conversion."""
+        self._record_verdict(VERDICT_NOTHING_TO_DO, reason)
 
     def report_decision(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Note in the conversion report that the current script setting needs manual review."""
-        self.record_verdict(VERDICT_NEEDS_DECISION, text, severity)
+        self._record_verdict(VERDICT_NEEDS_DECISION, text, severity)
 
-    def set_setting(self, setting: NameMapping | str, value: TomlValue, note: str = "") -> None:
-        """Set a value in the generated sipherd.toml, optionally with a trailing comment.
-
-        `setting` names the setting. It is a string such as "[routing] script", or a mapping table
-        entry that contains one.
-        """
-        text = setting if isinstance(setting, str) else setting.sipherd_equivalent
-        match = re.match(r"\[([\w.-]+)\] (\w+)", text)
-        assert match is not None
-        self.sections.setdefault(match[1], {})[match[2]] = SettingValue(value, note)
+    def set_setting(self, setting: str, value: TomlValue, note: str = "") -> None:
+        """Set a setting such as "[routing] script", optionally with a trailing comment."""
+        section, key = setting[1:].replace("]", "").split()[:2]
+        self.sections.setdefault(section, {})[key] = SettingValue(value, note)
 
     def set_from_toml(self, line: str, note: str = "") -> None:
         """Set a value from a line such as `[dialog] cdr_tables = true`."""
@@ -231,11 +226,9 @@ class SettingsBuilder:
 
     def append_to_list_setting(self, section: str, key: str, value: str, note: str = "") -> None:
         """Append a value to a list setting, unless it is already there."""
-        setting_value = self.sections.setdefault(section, {}).setdefault(
-            key, SettingValue([], note)
-        )
-        if isinstance(setting_value.value, list) and value not in setting_value.value:
-            setting_value.value.append(value)
+        values = self.sections.setdefault(section, {}).setdefault(key, SettingValue([], note)).value
+        if isinstance(values, list) and value not in values:
+            values.append(value)
 
     def find_file(self, name: str) -> Path | None:
         """Find a file that the script names, next to the script or at its path; None if missing."""
@@ -259,21 +252,19 @@ class SettingsBuilder:
                     comment_text = _replace_forbidden_characters(comment)
                     out.append(f"{line:<38} # {comment_text}" if comment else line)
             if section == "listen":
-                out += [
-                    f"# {kind} = {_format_toml_value(value)}"
-                    for kind, value in self.pending_tls_listeners.items()
-                ]
+                out += [f"# {line}" for line in _format_pairs(self.pending_tls_listeners)]
         for name, values in self.gateway_sets.items():
-            out += ["", f"[gateways.{name}]"]
-            out += [f"{key} = {_format_toml_value(value)}" for key, value in values.items()]
-            if self.members_by_gateway_set.get(name):
+            out += ["", f"[gateways.{name}]", *_format_pairs(values)]
+            if members := self.members_by_gateway_set.get(name):
                 out += ["", f"[gateways.{name}.members]"]
-                for member, settings in self.members_by_gateway_set[name].items():
-                    row = ", ".join(
-                        f"{key} = {_format_toml_value(value)}" for key, value in settings.items()
-                    )
-                    out.append(f"{member} = {{ {row} }}")
+                out += [
+                    f"{key} = {{ {', '.join(_format_pairs(members[key]))} }}" for key in members
+                ]
         return "\n".join(out) + "\n"
+
+
+def _format_pairs(values: dict[str, TomlValue]) -> list[str]:
+    return [f"{key} = {_format_toml_value(value)}" for key, value in values.items()]
 
 
 def format_toml(settings: dict[str, Any]) -> str:

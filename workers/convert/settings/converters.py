@@ -10,16 +10,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from workers.convert.language.scope import SCRIPT_CDR_FIELDS_KEY
-from workers.convert.output.report import VERDICT_NOTHING_TO_DO
 from workers.convert.script.reading import read_script_text
 from workers.convert.settings import listeners, tls
 from workers.convert.settings.listeners import LOOPBACK_ADDRESS, is_unicast_ip
-from workers.convert.tables.mappings import (
-    SEVERITY_MINOR,
-    SEVERITY_RECORDS,
-    NameMapping,
-    split_words,
-)
+from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, split_words
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
 from workers.settings.sections import Config
@@ -49,38 +43,29 @@ class DispatcherEntry(NamedTuple):
     attributes: str
 
 
-def _set_number(builder: SettingsBuilder, mapping: NameMapping, name: str, number: float) -> None:
-    """Set a numeric sipherd setting, and report the value if it is outside the allowed range."""
-    section, key = mapping.sipherd_equivalent[1:].split("] ")
-    model: Any = Config.model_fields[section].annotation
-    allowed = number
-    for note in model.model_fields[key].metadata:
-        allowed = min(max(allowed, getattr(note, "ge", 0)), getattr(note, "le", math.inf))
-    if allowed != number and number != math.inf:
-        builder.report_decision(f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR)
-    builder.set_setting(mapping, allowed, name)
-
-
-def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    """Convert a numeric script setting. A limit of 0 becomes unlimited, and a timeout is converted
-    to seconds.
-    """
+def _convert_number(builder: SettingsBuilder, name: str, value: str) -> None:
+    """Convert a number, and report one that is outside the range of sipherd's setting."""
     match = re.fullmatch(r"(\d+)(?:\s+use_auto_scaling_profile.*)?", value)
     if not match:
         builder.report_decision(f"{name}: {value} is not a number")
         return
-    number: float = int(match[1]) or (math.inf if mapping.conversion_mode == "limit" else 0)
-    is_in_milliseconds = mapping.conversion_mode == "timeout" and builder.is_kamailio
+    number: float = int(match[1]) or (math.inf if name.startswith("registrar.max_") else 0)
+    is_in_milliseconds = name.startswith("tm.") and builder.is_kamailio
     if is_in_milliseconds and number > MAX_TIMER_VALUE_MEANING_SECONDS:
         number = number / 1000 if name == "tm.fr_timer" else math.ceil(number / 1000)
     elif is_in_milliseconds:
         builder.report_decision(f"{name}: taken for seconds, but Kamailio 5 reads milliseconds")
-    _set_number(builder, mapping, name, number)
+    section, key = builder.target[1:].split("] ")
+    model: Any = Config.model_fields[section].annotation
+    allowed = number
+    for limits in model.model_fields[key].metadata:
+        allowed = min(max(allowed, getattr(limits, "ge", 0)), getattr(limits, "le", math.inf))
+    if allowed != number and number != math.inf:
+        builder.report_decision(f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR)
+    builder.set_setting(builder.target, allowed, name)
 
 
-def _convert_database_url(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a database URL into `[storage] urls`, keeping its password out of the report."""
     url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # strip the connection name or number
     scheme, _, path = url.partition("://")
@@ -132,63 +117,52 @@ def _database_location(url: str) -> str:
     return host + parts.path
 
 
-def _convert_boolean(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+def _convert_boolean(builder: SettingsBuilder, name: str, value: str) -> None:
     if not value.isdecimal():
         builder.report_decision(f"{name}: {value} is neither yes nor no")
-    builder.set_setting(mapping, value != "0", name)
+    builder.set_setting(builder.target, value != "0", name)
 
 
-def _convert_use_domain(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    """Convert a module's `use_domain`. sipherd has a single such setting for both subscribers and
-    registrations.
-    """
+def _convert_use_domain(builder: SettingsBuilder, name: str, value: str) -> None:
+    """Convert a module's `use_domain`, of which sipherd has one for users and registrations."""
     values = builder.script_setting_values
     if name.startswith("usrloc") and values.keys() & {"usrloc.db_url", "db_default_url"}:
         builder.set_setting("[storage] use_domain", value != "0", name)
     if values.get("usrloc.use_domain", value) != values.get("auth_db.use_domain", value):
         builder.report_decision("usrloc and auth_db differ in use_domain: sipherd uses it")
         value = "1"
-    _convert_boolean(builder, mapping, name, value)
+    _convert_boolean(builder, name, value)
 
 
-def _convert_path_mode(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_path_mode(builder: SettingsBuilder, name: str, value: str) -> None:
     values = builder.script_setting_values
     mode = {"0": "off", "1": "lazy"}.get(values.get("registrar.path_mode", "2"), "strict")
-    builder.set_setting(mapping, "none" if values.get("registrar.use_path") == "0" else mode, name)
+    builder.set_setting(
+        builder.target, "none" if values.get("registrar.use_path") == "0" else mode, name
+    )
 
 
-def _convert_sql_only(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    builder.set_from_toml(mapping.sipherd_equivalent, name)
+def _convert_sql_only(builder: SettingsBuilder, name: str, value: str) -> None:
+    builder.set_from_toml(builder.target, name)
     if builder.is_kamailio:
         builder.report_decision("servers that share the table location need [cluster] instead")
 
 
-def _convert_dialog_db_mode(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_dialog_db_mode(builder: SettingsBuilder, name: str, value: str) -> None:
     if mode := {"0": "none", "1": "realtime", "2": "delayed", "3": "shutdown"}.get(value):
-        builder.set_setting(mapping, mode, name)
+        builder.set_setting(builder.target, mode, name)
     else:
         builder.report_decision(f"{name}: {value} is not a known mode", SEVERITY_RECORDS)
 
 
-def _convert_dialog_profiles(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_dialog_profiles(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a modparam list of dialog profile names into the matching `[dialog]` setting.
 
     If the script declares a profile both with and without values, the last declaration applies.
     """
-    key = mapping.sipherd_equivalent.partition(" ")[2]
-    others = builder.get_list_setting(
-        "dialog", "profiles_no_value" if key == "profiles" else "profiles"
-    )
+    key = builder.target.partition(" ")[2]
+    other_key = "profiles_no_value" if key == "profiles" else "profiles"
+    others = builder.get_list_setting("dialog", other_key)
     names = [re.sub(r"/\w+$", "", item.strip()) for item in re.split("[;,]", value)]
     if re.search(r"/\w", value):
         builder.report_decision(f"{name}: configure [cluster] to share profiles")
@@ -200,9 +174,7 @@ def _convert_dialog_profiles(
             builder.report_decision(f"{item} is not a valid profile name")
 
 
-def _convert_media_relays(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_media_relays(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a list such as `1 == udp:10.0.0.1:2223=2 udp:10.0.0.2:2223`."""
     number, _, sockets = value.rpartition("==")
     prefix = f"{number.strip()} == " if number.strip() not in ("", "0") else ""
@@ -214,98 +186,73 @@ def _convert_media_relays(
             builder.report_decision(f"replace {part} with an IP address and a UDP port")
 
 
-def _convert_media_relay_table(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_media_relay_table(builder: SettingsBuilder, name: str, value: str) -> None:
     if builder.is_kamailio:
         builder.report_decision(f"{name}: copy the rows of its table to [media] rtpengine")
     else:
-        builder.set_setting(mapping, "rtpengine", name)
-        _convert_database_url(builder, mapping, name, value)
+        builder.set_setting(builder.target, "rtpengine", name)
+        _convert_database_url(builder, name, value)
 
 
-def _convert_rtpproxy(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_rtpproxy(builder: SettingsBuilder, name: str, value: str) -> None:
     """Report an rtpproxy, and replace one on this machine with rtpengine's usual address."""
     builder.report_decision(
         f"{name}: rtpproxy is not supported: install rtpengine and check [media] rtpengine"
     )
     is_local = name.endswith("sock") and re.search(r"localhost|127\.0\.0\.1|unix:", value)
     if is_local and "rtpengine.rtpengine_sock" not in builder.script_setting_values:
-        _convert_media_relays(
-            builder, mapping, name, f"{value.rpartition('==')[0]}==localhost:2223"
-        )
+        _convert_media_relays(builder, name, f"{value.rpartition('==')[0]}==localhost:2223")
 
 
-def _convert_dispatcher_list(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_dispatcher_list(builder: SettingsBuilder, name: str, value: str) -> None:
     """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
     if builder.script_setting_values.get("dispatcher.db_url"):
-        builder.record_verdict(VERDICT_NOTHING_TO_DO, "the dispatcher reads its database instead")
+        builder.record_no_effect("the dispatcher reads its database instead")
         return
     path, file = builder.find_file(value), Path(value).name
     builder.dispatcher_list_gateways.clear()  # only the last list_file counts
-    for number, row in enumerate(read_script_text(path).split("\n") if path else [], 1):
-        found = re.fullmatch(
-            r"\s*(\d+)\s+(\S+)(?:\s+(\d+)(?:\s+(-?\d+)(?:\s+(\S+))?)?)?\s*",
-            row := re.sub(r"(?:^|\s)#.*", "", row),
-        )
+    for number, line in enumerate(read_script_text(path).split("\n") if path else [], 1):
+        row = re.sub(r"(?:^|\s)#.*", "", line).strip()
+        match = re.fullmatch(r"(\d+)\s+(\S+)(?:\s+(\d+)(?:\s+(-?\d+)(?:\s+(\S+))?)?)?", row)
         try:
-            validate_sip_uri(found[2] if found else "")
+            validate_sip_uri(match[2] if match else "")
         except ValueError:
-            found = None
-        if found:
-            entry = DispatcherEntry(
-                found[2], int(found[3] or 0), int(found[4] or 0), found[5] or ""
-            )
-            builder.dispatcher_list_gateways.setdefault(str(int(found[1])), []).append(entry)
-            for item in re.findall(
-                r"\b(socket|sockname|obproxy|maxload|ping_from|cc)=", entry.attributes
-            ):
-                builder.report_decision(f"{file}:{number}: {item} is not converted")
-        elif row.strip():
-            builder.report_decision(f"{file}:{number}: not a valid gateway: {row.strip()}")
+            match = None
+        if match:
+            group, uri, flags, priority, attributes = match.groups("")
+            entry = DispatcherEntry(uri, int(flags or 0), int(priority or 0), attributes)
+            builder.dispatcher_list_gateways.setdefault(str(int(group)), []).append(entry)
+            for key in re.findall(r"\b(socket|sockname|obproxy|maxload|ping_from|cc)=", attributes):
+                builder.report_decision(f"{file}:{number}: {key} is not converted")
+        elif row:
+            builder.report_decision(f"{file}:{number}: not a valid gateway: {row}")
     if not builder.dispatcher_list_gateways:
         reason = "has no gateways" if path else "was not found: put it next to the script"
         builder.report_decision(f"{file} {reason}, so the gateway sets are empty")
 
 
-def _convert_registrant(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_registrant(builder: SettingsBuilder, name: str, value: str) -> None:
     """Configure outbound registrations with carriers from the `registrant` or `uacreg` table."""
     builder.gateway_sets["registrant"] = {"table": "registrant", "probe": 0}
-    _convert_database_url(builder, mapping, name, value)
+    _convert_database_url(builder, name, value)
 
 
-def _check_registrant_contact(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _check_registrant_contact(builder: SettingsBuilder, name: str, value: str) -> None:
     address = builder.get_list_setting("listen", "udp")[0].rpartition("=")[2]
     if address not in (value, f"{value}:5060"):
-        builder.report_decision(
-            f"{name}: sipherd registers {address}, unless a row has contact_addr"
-        )
+        builder.report_decision(f"{name}: sipherd registers {address} by default")
 
 
-def _check_column_name(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _check_column_name(builder: SettingsBuilder, name: str, value: str) -> None:
     """Report a column with a non-default name, because sipherd has no setting for it."""
     if value == re.sub(r".*\.|_col(?:umn)?$", "", name).replace("user", "username"):
-        builder.record_verdict(VERDICT_NOTHING_TO_DO, "sipherd uses the same name")
+        builder.record_no_effect("sipherd uses the same name")
     else:
         builder.report_decision(f"{name}: sipherd cannot use {value}: create a view")
 
 
-def _report_module_variable(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    """Flag a modparam that names a script variable for manual review, if the routes use that
-    variable.
-    """
+def _report_module_variable(builder: SettingsBuilder, name: str, value: str) -> None:
+    """Report a parameter that names a script variable, if the routes use that variable."""
     variable = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
     use = re.compile(rf"(?:av[piu]|var)\((?:[si]:)?{variable}\b")
     text = f"{name}: the policy does not connect {value} to the module"
@@ -315,24 +262,17 @@ def _report_module_variable(
     elif use.search(builder.route_blocks_source):
         builder.report_decision(text, SEVERITY_MINOR)
     else:
-        builder.record_verdict(VERDICT_NOTHING_TO_DO, "no route uses this variable")
+        builder.record_no_effect("no route uses this variable")
 
 
-def _convert_address_family(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    """Convert `dns_try_ipv6=no`. It needs manual review only if the script has an IPv6 listener."""
+def _convert_address_family(builder: SettingsBuilder, name: str, value: str) -> None:
     if any("[" in listener for listener in builder.listeners):
         builder.report_decision(f"{name}: with an IPv6 listener, sipherd uses AAAA", SEVERITY_MINOR)
     else:
-        builder.record_verdict(
-            VERDICT_NOTHING_TO_DO, "without an IPv6 listener, sipherd uses no AAAA records"
-        )
+        builder.record_no_effect("without an IPv6 listener, sipherd uses no AAAA records")
 
 
-def _convert_cdr_fields(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_cdr_fields(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert acc's extra fields into dialog variables, which the policy sets and CDRs include."""
     for field in filter(None, map(str.strip, re.sub(r"^\s*\w+\s*:", "", value).split(";"))):
         column, _, source = map(str.strip, field.partition("="))
@@ -341,13 +281,9 @@ def _convert_cdr_fields(
             column = builder.constants.setdefault(f"acc_extra {tag}", column or tag)
         elif name == "acc.log_extra" and source in _STANDARD_CDR_VARIABLES:
             continue
-        elif name in (
-            "acc.db_extra",
-            "acc.log_extra",
-        ) and _RELAY_INVARIANT_VARIABLE_PATTERN.fullmatch(source):
-            builder.constants[SCRIPT_CDR_FIELDS_KEY] = (
-                f"{builder.constants.get(SCRIPT_CDR_FIELDS_KEY, '')} {column}={source}"
-            )
+        elif name != "acc.cdr_extra" and _RELAY_INVARIANT_VARIABLE_PATTERN.fullmatch(source):
+            fields = builder.constants.get(SCRIPT_CDR_FIELDS_KEY, "")
+            builder.constants[SCRIPT_CDR_FIELDS_KEY] = f"{fields} {column}={source}"
         elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
             column = ""
         if column.isidentifier() and len(builder.get_list_setting("dialog", "cdr_variables")) < 32:
@@ -357,32 +293,22 @@ def _convert_cdr_fields(
             builder.report_decision(text, SEVERITY_RECORDS)
 
 
-def _convert_hep_collector(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def _convert_hep_collector(builder: SettingsBuilder, name: str, value: str) -> None:
     match = re.search(r"([\w.-]+):(\d+)", value.replace("sip:", ""))
-    hep_switches = ("siptrace.hep_mode_on", "siptrace.duplicate_with_hep")
-    is_hep = name.endswith("hep_id") or "1" in map(builder.script_setting_values.get, hep_switches)
+    get, is_hep_id = builder.script_setting_values.get, name.endswith("hep_id")
+    is_hep = is_hep_id or "1" in (get("siptrace.hep_mode_on"), get("siptrace.duplicate_with_hep"))
     # TCP is the default of hep_id, except with the versions 1 and 2
-    is_tcp = name.endswith("hep_id") and not re.search(r"(?i)=\s*udp|version\s*=\s*[12]", value)
-    if name.endswith("hep_id") and {"tracer.trace_on", "siptrace.trace_on"} & {
-        key for key, switch in builder.script_setting_values.items() if switch == "0"
-    }:
-        builder.record_verdict(VERDICT_NOTHING_TO_DO, "tracing is off")
+    is_tcp = is_hep_id and not re.search(r"(?i)=\s*udp|version\s*=\s*[12]", value)
+    if is_hep_id and "0" in (get("tracer.trace_on"), get("siptrace.trace_on")):
+        builder.record_no_effect("tracing is off")
     elif match and is_hep and is_unicast_ip(match[1]):
-        builder.set_setting(mapping, f"{'tcp' if is_tcp else 'udp'}:{match[1]}:{match[2]}", name)
+        builder.set_setting(builder.target, f"{'tcp' if is_tcp else 'udp'}:{match[0]}", name)
     else:
-        builder.report_decision(
-            "sipherd sends only HEP, and only to an IP address", SEVERITY_RECORDS
-        )
+        builder.report_decision("sipherd sends only HEP, to an IP address", SEVERITY_RECORDS)
 
 
-def _report_htable_options(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
-    """Report the options of an htable definition, such as `a=>size=8;dbtable=x`, that are not
-    converted.
-    """
+def _report_htable_options(builder: SettingsBuilder, name: str, value: str) -> None:
+    """Report the unconverted options of an htable definition such as `a=>size=8;dbtable=x`."""
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
     if "dbtable" in options:
@@ -391,12 +317,10 @@ def _report_htable_options(
         builder.report_decision(f"configure [cluster] to replicate {table}")
 
 
-SETTING_CONVERTER_BY_MODE: Final[
-    dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]
-] = {
-    **dict.fromkeys(("number", "limit", "timeout"), _convert_number),
+SETTING_CONVERTER_BY_MODE: Final[dict[str, Callable[[SettingsBuilder, str, str], None]]] = {
+    "number": _convert_number,
     **dict.fromkeys(("together", "policy"), lambda *_: None),
-    "set": lambda builder, row, name, _: builder.set_from_toml(row.sipherd_equivalent, name),
+    "set": lambda builder, name, _: builder.set_from_toml(builder.target, name),
     "port": listeners.check_port,
     "listener": listeners.convert_listeners,
     "websocket": listeners.convert_websocket_listeners,

@@ -6,11 +6,9 @@ import ipaddress
 import re
 from typing import TYPE_CHECKING, Final
 
-from workers.convert.output.report import VERDICT_NOTHING_TO_DO
 from workers.convert.tables.mappings import (
     SEVERITY_MINOR,
     SEVERITY_ROUTING,
-    NameMapping,
     split_words,
 )
 
@@ -36,9 +34,7 @@ _LISTENER_SEPARATOR: Final = re.compile(
 )
 
 
-def convert_listeners(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def convert_listeners(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a `listen` or `socket` line, which may have several listeners."""
     for part in _LISTENER_SEPARATOR.split(value):
         match = _LISTENER_PATTERN.match(part)
@@ -55,7 +51,7 @@ def convert_listeners(
                 for index, host in enumerate(_listener_hosts(builder, match[2])):
                     _convert_listener(builder, transport, host, port, "" if index else part)
             elif match[1]:
-                builder.record_verdict(VERDICT_NOTHING_TO_DO, f"the script disables {transport}")
+                builder.record_no_effect(f"the script disables {transport}")
 
 
 def _is_transport_disabled(builder: SettingsBuilder, transport: str) -> bool:
@@ -117,10 +113,8 @@ def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
         if (":" in address) == (host == "[::]")
     ]
     if addresses:
-        text = (
-            f"{host} became this machine's {', '.join(addresses)}: change [listen] for another one"
-        )
-        builder.report_decision(text, SEVERITY_MINOR)
+        text = f"{host} became this machine's {', '.join(addresses)}"
+        builder.report_decision(f"{text}: change [listen] for another one", SEVERITY_MINOR)
     return addresses or [LOOPBACK_ADDRESS if host == "localhost" else host]
 
 
@@ -138,7 +132,7 @@ def _valid_port_or_default(builder: SettingsBuilder, text: str, default: str) ->
     return default
 
 
-def check_port(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+def check_port(builder: SettingsBuilder, name: str, value: str) -> None:
     """Report an invalid port. `_default_port` reads a valid one."""
     _valid_port_or_default(builder, value, "")
 
@@ -159,9 +153,8 @@ def _convert_listener(
         host = LOOPBACK_ADDRESS
     port = _valid_port_or_default(builder, port, _default_port(builder, transport))
     address = f"{host}:{port}"
-    if any(
-        item.partition("=")[0] == address for item in builder.get_list_setting("listen", transport)
-    ):
+    known = builder.get_list_setting("listen", transport)
+    if any(listener.partition("=")[0] == address for listener in known):
         return
     if match := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
         builder.constants[f"listener {match[1]}"] = f"{transport}:{address}"
@@ -177,9 +170,7 @@ def _convert_listener(
     builder.append_to_list_setting("listen", transport, address)
 
 
-def convert_websocket_listeners(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def convert_websocket_listeners(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert the Kamailio TCP and TLS listeners that accept WebSocket into WS and WSS listeners,
     because sipherd cannot serve both protocols on one port.
 
@@ -188,19 +179,14 @@ def convert_websocket_listeners(
     route = re.search(r"(?s)xhttp:request.*?ws_handle_handshake", builder.route_blocks_source)
     tests = re.findall(r"\$Rp\s*!=\s*(\S+?)(?=[\s)&])", route[0] if route else "")
     ports = {builder.resolve_defines(port) for port in tests}
-    streams = [
-        (transport, address)
+    port_by_listener = {
+        (transport, address): address.partition("=")[0].rpartition(":")[2]
         for transport in ("tcp", "tls")
         for address in builder.get_list_setting("listen", transport)
-    ]
-    port_by_address = {
-        address: address.partition("=")[0].rpartition(":")[2] for _, address in streams
     }
-    if not ports and route and len({*port_by_address.values()}) == 1:
-        ports = {*port_by_address.values()}
-    moved = [
-        (transport, address) for transport, address in streams if port_by_address[address] in ports
-    ]
+    if not ports and route and len({*port_by_listener.values()}) == 1:
+        ports = {*port_by_listener.values()}
+    moved = [listener for listener, port in port_by_listener.items() if port in ports]
     for transport, address in moved:
         builder.get_list_setting("listen", transport).remove(address)
         builder.append_to_list_setting("listen", "ws" if transport == "tcp" else "wss", address)
@@ -222,7 +208,7 @@ def is_unicast_ip(host: str) -> bool:
         return False
 
 
-def convert_alias(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+def convert_alias(builder: SettingsBuilder, name: str, value: str) -> None:
     """Add the hosts of an `alias` line to `[node] domains`."""
     for part in re.split(r"[\s,]+", value.replace('"', " ")):
         host = re.sub(r"^(?:udp|tcp|tls|ws|wss|sctp):", "", part.strip("\"'"))
@@ -233,11 +219,9 @@ def convert_alias(builder: SettingsBuilder, mapping: NameMapping, name: str, val
             builder.report_decision(f"{host} is not a valid domain")
 
 
-def check_advertised_address(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def check_advertised_address(builder: SettingsBuilder, name: str, value: str) -> None:
     """Report an invalid `advertised_address` or `advertised_port`; see `complete_listeners`."""
     if name == "advertised_port":
-        check_port(builder, mapping, name, value)
+        check_port(builder, name, value)
     elif not is_unicast_ip(value):
         builder.report_decision(f"replace {value} with an IP address")

@@ -74,11 +74,8 @@ def add_required_settings(
             builder.set_from_toml(line, "same as the original server")
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
-        known = [
-            *builder.get_list_setting("dialog", "profiles"),
-            *builder.get_list_setting("dialog", "profiles_no_value"),
-        ]
-        if name not in known:
+        other_key = "profiles_no_value" if value else "profiles"
+        if name not in builder.get_list_setting("dialog", other_key):
             builder.append_to_list_setting("dialog", key, name)
     return _disable_storage_in_kamailio_tables(builder) if builder.is_kamailio else []
 
@@ -89,13 +86,10 @@ def _track_only_created_dialogs(builder: SettingsBuilder, policy: str) -> None:
     """
     needs_dialog = r'anchor_media|b2bua\(|hide_topology|_profile\(|"load_balancer|"route_params"'
     is_needed = builder.get_setting("dialog", "cdr_file") or re.search(needs_dialog, policy)
-    if (
-        re.search("is_known_dlg|match_dialog|validate_dialog", builder.route_blocks_source)
-        and not is_needed
-    ):
-        builder.set_setting(
-            "[dialog] automatic", False, "the script decides which calls are tracked"
-        )
+    is_tested = builder.used_words & {"is_known_dlg", "match_dialog", "validate_dialog"}
+    if is_tested and not is_needed:
+        note = "the script decides which calls are tracked"
+        builder.set_setting("[dialog] automatic", False, note)
 
 
 def _make_expires_consistent(builder: SettingsBuilder) -> None:
@@ -117,11 +111,10 @@ def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:
     if builder.get_setting("tls", "certificate"):
         return
     builder.sections.pop("tls", None)
-    for kind in ("tls", "wss"):
-        if (
-            setting_value := builder.sections.get("listen", {}).pop(kind, None)
-        ) and setting_value.value:
-            builder.pending_tls_listeners[kind] = setting_value.value
+    for transport in ("tls", "wss"):
+        if addresses := builder.get_list_setting("listen", transport):
+            builder.pending_tls_listeners[transport] = addresses
+            del builder.sections["listen"][transport]
 
 
 def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, TomlValue]:
@@ -226,15 +219,12 @@ def _disable_storage_in_kamailio_tables(builder: SettingsBuilder) -> list[str]:
         ("storage", "mode", NO_DB, "location"),
         ("dialog", "db_mode", DIALOG_MODE_NONE, "dialog"),
     ):
-        if builder.get_setting(section, key) not in (None, off) and not (
-            uses_redis and key == "mode"
-        ):
-            builder.set_setting(
-                f"[{section}] {key}", off, f"Kamailio's table {table} is not written"
-            )
+        is_in_redis = uses_redis and key == "mode"
+        if builder.get_setting(section, key) not in (None, off) and not is_in_redis:
+            note, setting = f"Kamailio's table {table} is not written", f"[{section}] {key}"
+            builder.set_setting(setting, off, note)
             remarks.append(
-                f"Kamailio's table {table} is not written, so [{section}] {key} is {off}: "
-                "see docs/migrate.md#kamailios-database."
+                f"{note}, so {setting} is {off}: see docs/migrate.md#kamailios-database."
             )
     return remarks
 

@@ -6,36 +6,33 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from workers.convert.output.report import VERDICT_NOTHING_TO_DO
 from workers.convert.script.reading import normalize_value, read_script_text
-from workers.convert.tables.mappings import SEVERITY_SECURITY, NameMapping
+from workers.convert.tables.mappings import SEVERITY_SECURITY
 
 if TYPE_CHECKING:
     from workers.convert.settings.builder import SettingsBuilder
 
 
-def convert_certificate(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def convert_certificate(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert the path of a certificate, a key or a CA list."""
-    path, key = _split_domain(value)[1], mapping.sipherd_equivalent.split()[1]
+    path, key = _split_domain(value)[1], builder.target.split()[1]
     if not (file := builder.find_file(path)):
         builder.report_decision(f"{path} was not found: set it in [tls]")
     elif builder.get_setting("tls", key) in (None, str(file)):
-        builder.set_setting(mapping, str(file), name)
+        builder.set_setting(builder.target, str(file), name)
     else:
         builder.report_decision(f"add {path} to [tls] {key if key == 'server_ca' else 'more'}")
 
 
-def convert_ca_list(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+def convert_ca_list(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a CA list, unless it is only for verifying clients."""
     if _split_domain(value)[0] in ("", *_list_domains(builder, "client")):
-        convert_certificate(builder, mapping, name, value)
+        convert_certificate(builder, name, value)
     else:
-        builder.record_verdict(VERDICT_NOTHING_TO_DO, "a required client certificate is reported")
+        builder.record_no_effect("a required client certificate is reported")
 
 
-def convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+def convert_tls_cfg(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert the options in Kamailio's tls.cfg, under names such as `tls.server_method`."""
     path = builder.find_file(value)
     if path is None:
@@ -57,9 +54,7 @@ def convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, v
     _set_server_verification(builder, name, {*verifies.values()})
 
 
-def convert_tls_domains(
-    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
-) -> None:
+def convert_tls_domains(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert `verify_cert` and `require_cert` of the `tls_mgm` domains. Both are on by default."""
     verify, require = (
         dict(map(_split_domain, builder.list_values(f"tls_mgm.{option}_cert")))

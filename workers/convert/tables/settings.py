@@ -68,9 +68,9 @@ SETTING_TABLE_TEXT: Final = """
     usrloc.matching_mode=1
 [registrar] cseq_delay | number
     usrloc.cseq_delay
-[registrar] max_expires | limit
+[registrar] max_expires | number
     registrar.max_expires
-[registrar] max_contacts | limit
+[registrar] max_contacts | number
     registrar.max_contacts
 [registrar] min_expires | number
     registrar.min_expires
@@ -90,11 +90,11 @@ SETTING_TABLE_TEXT: Final = """
     auth.algorithm=MD5
 [auth] algorithms = ["SHA-256"] | set
     auth.algorithm=SHA-256
-[routing] answer_seconds | timeout
+[routing] answer_seconds | number
     tm.fr_inv_timeout tm.fr_inv_timer
-[limits] timer_c_seconds | timeout
+[limits] timer_c_seconds | number
     tm.max_inv_lifetime
-[resolver] failover_seconds | timeout
+[resolver] failover_seconds | number
     tm.fr_timeout tm.fr_timer
 [dialog] default_timeout | number
     dialog.default_timeout
