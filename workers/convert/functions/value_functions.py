@@ -98,12 +98,10 @@ def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpressio
     expressions = _translate_string_arguments(scope, call)
     if len(expressions) != len(set(re.findall(r"\{\d\}", template))):
         return _report_unsupported_arguments(scope, call)
-    try:
-        if call.name == "is_in_subnet" and (networks := constant_value(expressions[1])) is not None:
-            for network in networks.split(","):
-                parse_network(network)
-    except ValueError as error:
-        return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
+    networks = constant_value(expressions[1]) if call.name == "is_in_subnet" else None
+    if networks is not None and not all(map(parse_network, networks.split(","))):
+        reason = f"{networks} is not a list of IP networks"
+        return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY)
     return PythonExpression(
         template.format(*(item.as_parenthesized_operand(ATOM_PRECEDENCE) for item in expressions)),
         BOOL_TYPE,

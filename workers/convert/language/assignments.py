@@ -26,7 +26,6 @@ from workers.convert.output.code import (
     NULLABLE_TYPES,
     TRUE_LITERAL,
     PythonExpression,
-    as_int,
     as_str,
     negate_expression,
 )
@@ -57,8 +56,6 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         code = scope.translate_return_code(value)
     else:
         code = scope.translate_as_value(value)
-    if scope.is_kamailio and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
-        code = as_int(code)  # a missing port prints as nothing, but is assigned as 0
     setting = (
         modparam_using_variable(scope, variable)
         if variable.variable_class in SCRIPT_VARIABLE_CLASSES

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import operator
 import re
+from collections.abc import Callable
 from typing import Final
 
 from workers.convert.language.flow_state import methods_tested_by_condition
@@ -60,7 +61,7 @@ from workers.convert.script.tokens import ADDRESS_TOKEN, WORD_TOKEN
 from workers.convert.tables.mappings import SEVERITY_SECURITY
 
 _NEGATED_OPERATORS: Final = {"!=": "==", "!~": "=~", "ne": "eq", "ine": "ieq"}
-_OPERATOR_FUNCTIONS: Final = {
+_OPERATOR_FUNCTIONS: Final[dict[str, Callable[..., bool]]] = {
     "==": operator.eq,
     "<": operator.lt,
     ">": operator.gt,

@@ -501,7 +501,7 @@ class TranslationScope:
         usage = self.previous_pass_variable_usage.get(flag)
         if usage is None:
             return 0 if self.previous_pass_variable_usage else -1
-        return usage.read_for_request_types_mask
+        return int(usage.read_for_request_types_mask)
 
     def is_variable_in_request_values(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.

@@ -70,6 +70,7 @@ _PERCENT_DECODE_TRANSFORMATION: Final = Transformation(
 _URI_PARTS: Final = {
     **{f"uri.{name}": name for name in ("user", "host", "passwd", "params", "headers")},
     "uri.domain": "host",
+    "uri.port.text": "port",
     "uri.scheme": "scheme",
     "uri.schema": "scheme",
 }
@@ -95,7 +96,6 @@ _COMMON_TRANSFORMATIONS: Final = {
     ),
     "s.unescape.user": _PERCENT_DECODE_TRANSFORMATION,
     "s.unescape.param": _PERCENT_DECODE_TRANSFORMATION,
-    "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT_TYPE),
     "param.count": _substring_transformation("len(params_of({0})) or None", kind=OPTIONAL_INT_TYPE),
 }
 _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
@@ -130,6 +130,9 @@ _KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
         key: _substring_transformation(f'uri_part({{0}}, "{name}")')
         for key, name in _URI_PARTS.items()
     },
+    "uri.port": _substring_transformation(
+        'transform(uri_part({0}, "port"), number_of)', kind=OPTIONAL_INT_TYPE
+    ),
     "uri.param": _substring_transformation('uri_param({0}, {1}, "")', "s"),
     "uri.transport": _substring_transformation('uri_param({0}, "transport", "")'),
     "param.value": _substring_transformation('param_value({0}, {1}, default="")', "s"),
@@ -163,6 +166,7 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
         key: _substring_transformation(f'uri_part({{0}}, "{name}") or None')
         for key, name in _URI_PARTS.items()
     },
+    "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT_TYPE),
     "uri.param": _substring_transformation("uri_param({0}, {1})", "s"),
     "uri.transport": _substring_transformation('uri_param({0}, "transport") or None'),
     "param.value": _substring_transformation("param_value({0}, {1})", "s"),

@@ -188,12 +188,12 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
 
 
 def preserve_original_digits(value: Expression) -> Expression:
-    """Rewrite a script variable that ends in `{s.int}` so that it is inserted into a string with
-    its original digits, rather than as a reformatted number.
+    """Rewrite a script variable that ends in `{s.int}` or `{uri.port}` so that it is inserted into
+    a string with its original digits, rather than as a reformatted number.
 
     Any other expression is returned unchanged.
     """
-    is_number = isinstance(value, Variable) and value.text.endswith("{s.int})")
+    is_number = isinstance(value, Variable) and value.text.endswith(("{s.int})", "{uri.port})"))
     return Variable(format_expression(value)[:-2] + ".text})") if is_number else value
 
 

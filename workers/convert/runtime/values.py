@@ -481,9 +481,12 @@ def is_within(address: str, *networks: str) -> bool:
 
 
 @functools.lru_cache(256)
-def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
-    """Return the network in a text such as "10.0.0.0/8"; raise ValueError if there is none."""
-    return ipaddress.ip_network(text.strip(), strict=False)
+def parse_network(text: str) -> Any:
+    """Return the network in a text such as "10.0.0.0/8"; an empty tuple if there is none."""
+    try:
+        return ipaddress.ip_network(text.strip(), strict=False)
+    except ValueError:
+        return ()
 
 
 # -- SQL and JSON ---------------------------------------------------------------------------------
