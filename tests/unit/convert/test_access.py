@@ -116,3 +116,10 @@ def test_statement_may_name_a_connection_to_the_same_database(tmp_path):
         route { avp_db_query("INSERT IGNORE INTO seen VALUES ('$si')", "", "1"); }"""
     policy = convert_text(tmp_path, text).files["routing.py"]
     assert '"INSERT IGNORE INTO seen VALUES (:value)"' in policy
+
+
+def test_gateway_without_a_port_matches_although_its_host_has_another(tmp_path):
+    text = '#!KAMAILIO\nroute { if (ds_is_from_list("1")) sl_send_reply(404, "Listed"); }'
+    members = {"a": {"uri": "sip:192.0.2.7:5080"}, "b": {"uri": "sip:192.0.2.7"}}
+    kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": {"members": members}})
+    assert "404 Listed" in call(kit, "sip:1@127.0.0.1", source="192.0.2.7:40000")

@@ -40,9 +40,9 @@ def next_turn(request: sipherd.Request, name: str) -> int:
 
 
 def is_gateway(request: sipherd.Request, host: str, port: int, gateways: str = "") -> bool:
-    """ds_is_from_list(): in Kamailio, a gateway whose URI has no port matches any port."""
-    found = request.find_gateway(host, None, gateways)
-    return bool(found and (not found.uri.port or request.find_gateway(host, port, gateways)))
+    """Implement `ds_is_from_list()`, for which a gateway whose URI has no port matches any port."""
+    gateway = request.find_gateway(host, 5060, gateways) or request.find_gateway(host, 0, gateways)
+    return bool(gateway and (not gateway.uri.port or request.find_gateway(host, port, gateways)))
 
 
 def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
