@@ -35,7 +35,7 @@ OPERANDS = {
 URI_SUFFIXES = ("@192.0.2.50", "@192.0.2.50", ";npdi@192.0.2.50;user=phone")
 CONDITIONS = (
     *('is_method("INVITE")', 'method == "MESSAGE"', '$rU == "N00"', '$rU != "N00"', '$rU =~ "^N"'),
-    *('uri =~ "^sip:N"', '$rd == "192.0.2.5N"', "$var(a) == N", "$var(a) > N", "$var(a) & 1"),
+    *('uri =~ "^sip:N"', '$rd == "192.0.2.5N"', "$var(a) == N", "$var(a) > N", "$var(a) & 0x1"),
     *("$var(a)", '$var(s) == "sN"', "$avp(x) == $null", '$avp(x) == "xN"', "defined $avp(x)"),
     *("isflagset(N)", 'is_present_hf("X-N")', '$hdr(X-In) == "N"', "$du == $null"),
     *('starts_with("$rU", "N")', "$sht(t=>k) == $null", "$(rU{s.len}) > 3"),
@@ -102,7 +102,7 @@ OPENSIPS_SYNTAX = {
     r"rewritehost": "sethost",
     r"msg_apply_changes\(\)": "$var(z) = 0",
     r"return (-?\d);": r"return(\1);",
-    r"\$var\(a\) & 1": "$var(a) != 1",
+    r"\$var\(a\) & 0x1": "$var(a) != 1",
     r"append_branch\(.*?\)": "$var(z) = 0",
 }
 
