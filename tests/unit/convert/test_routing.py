@@ -59,3 +59,10 @@ def test_reply_route_is_reported_if_it_acts_on_failures(tmp_path, test, is_repor
     script += 'failure_route[next] { if (isflagset(1)) t_reply("480", "Rang"); }'
     report = convert_text(tmp_path, script).files["convert.txt"]
     assert ("not before the failure_route" in report) == is_reported
+
+
+def test_reply_error_in_a_failure_route_replaces_the_failure(tmp_path):
+    script = KAMAILIO.format('t_on_failure("next"); t_relay();')
+    script += "failure_route[next] { route(out); } route[out] { if (!t_relay()) sl_reply_error(); }"
+    kit = converted_kit(tmp_path, script)
+    assert kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 486)[-1].message.status == 500

@@ -73,7 +73,8 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
         return NONE_LITERAL
     is_kamailio = scope.is_kamailio
     port = PythonExpression("port_of(request.uri)", INT_TYPE)
-    transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
+    default = '"UDP"' if is_kamailio else '"tls" if request.uri.scheme == "sips" else "udp"'
+    transport = f'request.uri.params.get("transport", {default})'
     return {
         "rU": PythonExpression(
             f"{_RURI_USER_EXPRESSION} or None", OPTIONAL_STR_TYPE, OR_PRECEDENCE
@@ -175,8 +176,11 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     if is_revert and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
         reason = "revert_uri() restores the received URI, even after msg_apply_changes()"
         scope.add_report_note(reason)
+    may_change_nothing = is_revert and scope.may_have_fact(TARGET_UNCHANGED_FACT)
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
-    return _emit_uri_change(scope, f"request.uri = {uri}", True)
+    _emit_uri_change(scope, f"request.uri = {uri}", True)
+    scope.add_facts(*[TARGET_UNCHANGED_FACT] * may_change_nothing)
+    return TRUE_LITERAL
 
 
 def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -379,6 +383,8 @@ def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     if scope.context == REPLY_ROUTE_CONTEXT:
         scope.add_report_note(f"{name} cannot be changed once the request is relayed")
         return
+    if name == "timeout" and not scope.is_kamailio and value.isdigit() and int(value) > 180:
+        scope.add_report_note("a call rings for at most [limits] timer_c_seconds: raise it")
     scope.emit_line(f'set_relay_option(request, "{name}", {value})')
     scope.add_facts(Fact.NEXT_HOP_SET)
 

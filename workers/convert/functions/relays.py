@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from proxy.features.uac.policy_requests import CALL_CONTROL_METHODS
 from workers.convert.functions.access import report_ignored_auth_failure
 from workers.convert.functions.destinations import (
     TARGET_UNCHANGED_FACT,
@@ -112,8 +113,8 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     }
     _report_t_relay_differences(scope, armed["failure_route"])
     _report_missing_route_headers(scope)
-    if any(armed.values()) and call.name == "forward":
-        scope.add_report_note("forward() was stateless, but here the armed routes run")
+    if call.name == "forward" and (any(armed.values()) or scope.context == FAILURE_ROUTE_CONTEXT):
+        scope.add_report_note("forward() was stateless, but here it acts like t_relay()")
     code = _build_relay_call(scope, armed["failure_route"] or armed["branch_route"], next_hop)
     if scope.context == FAILURE_ROUTE_CONTEXT:
         is_allowed = PythonExpression(code, BOOL_TYPE)
@@ -414,6 +415,9 @@ def _convert_response_status_test(scope: TranslationScope, call: Call) -> Python
     context, name = scope.context, call.name
     if context not in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
         return reject_call(scope, call, "there is no response at this point")
+    if not scope.is_kamailio and scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY:
+        scope.skip_statement("this test is false in OpenSIPS, which has no transaction here yet")
+        return FALSE_LITERAL
     if name == "t_check_status":
         status = "reply.status" if context == REPLY_ROUTE_CONTEXT else _FAILURE_STATUS_EXPR
         return build_status_test(scope, status, argument_text(scope, call))
@@ -515,6 +519,8 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
         return reject_call(scope, call, "use request.send_request(), or a gateway with a password")
     if "hdrs" in fields and re.search(_MANAGED_UAC_HEADER_REGEX, scope.script_text):
         scope.add_report_note("send_request() gives 500 for a header that sipherd writes itself")
+    if re.search(_UNSUPPORTED_UAC_METHOD_REGEX, scope.script_text):
+        scope.add_report_note("send_request() gives 500 for this method")
     for name in sorted(fields - {*_UAC_REQ_FIELDS}):
         text = f"{format_expression(call)}: $uac_req({name}) is not converted"
         scope.add_report_note(text, SEVERITY_MINOR if name == "callid" else SEVERITY_ROUTING)
@@ -534,6 +540,9 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     return TRUE_LITERAL
 
 
+_UNSUPPORTED_UAC_METHOD_REGEX: Final = (
+    rf'\$uac_req\(method\)\s*=\s*"(?:{"|".join(CALL_CONTROL_METHODS)}|[A-Z]*[^A-Z"][^"]*)"'
+)
 _MANAGED_UAC_HEADER_REGEX: Final = (
     r'(?i)\$uac_req\(hdrs\)\s*=(?:"[^"]*"|[^;"])*?"(?:[^"]*\\n)?(?:Route|From|To|Via|CSeq|Call-ID):'
 )

@@ -20,6 +20,7 @@ from workers.convert.language.flow_state import Fact
 from workers.convert.language.matching import build_method_test
 from workers.convert.language.scope import (
     BRANCH_ROUTE_CONTEXT,
+    FAILURE_ROUTE_CONTEXT,
     REPLY_ROUTE_CONTEXT,
     REQUEST_ROUTE_CONTEXT,
     TranslationScope,
@@ -98,9 +99,11 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.context != REQUEST_ROUTE_CONTEXT or not scope.may_have_fact(
-        Fact.NOT_YET_REPLIED_OR_RELAYED
-    ):
+    if scope.context == FAILURE_ROUTE_CONTEXT:
+        scope.emit_line("request.reply(487 if request.cancelled else 500)")
+        return TRUE_LITERAL
+    needs_response = scope.may_have_fact(Fact.NOT_YET_REPLIED_OR_RELAYED)
+    if scope.context != REQUEST_ROUTE_CONTEXT or not needs_response:
         return scope.skip_statement("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
     scope.add_facts(removed=[Fact.NOT_YET_REPLIED_OR_RELAYED])

@@ -211,8 +211,10 @@ async def branch_targets(request: sipherd.Request, on_branch: Any) -> list[siphe
     values, targets = request.values, []
     for target in take_targets(request):
         saved = request.save_changes()
-        request.uri, values["destination"], values["socket"] = target.uri, target, target.socket
+        request.uri, values["destination"], values["contact"] = target.uri, target, target
+        values["socket"] = None if target.aor else target.socket
         await on_branch(request)
+        values.setdefault("first_socket", values["socket"])
         changed = current_target(request)
         changed.q = target.q
         request.restore_changes(saved, changed)
@@ -259,7 +261,7 @@ async def relay_with_routes(
             request.reply(500)
         return False
     values["last_target"] = request.uri, values.get("destination")
-    values.setdefault("first_socket", targets[0].socket if targets else values.get("socket"))
+    values.setdefault("first_socket", values.get("socket"))
     request.discard_failures()  # the caller gets the failure of the last attempt
     on_failure, relaying = values.pop("on_failure", None), relay(request, targets, next_hop)
     if on_failure or not isinstance(relaying, sipherd.RelayResult):
