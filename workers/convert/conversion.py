@@ -146,8 +146,6 @@ def _convert(
     _report_unconverted_lines(parsed, report)
     remarks = [NOTE_PRELOADED_ROUTE] if policy_builder.rejects_preloaded_route else []
     remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
-    if ".save(" in policy and not {"alias", "domain.so"} & settings.script_setting_values.keys():
-        remarks.append("Put the domains that phones register with into [node] domains.")
     if not settings.listeners:
         remarks.append(NOTE_NO_LISTEN_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)

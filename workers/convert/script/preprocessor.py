@@ -16,7 +16,7 @@ MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
 MAX_LINES: Final = 200_000
 _COMPARISON_PATTERN: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
 _IFEXP_OPERATORS: Final = {"==": eq, "!=": ne, "<": lt, "<=": le, ">": gt, ">=": ge}
-_PREDEFINED_VERSIONS: Final = {"KAMAILIO_VERSION": "5008000"}
+_PREDEFINED_VALUES: Final = {"KAMAILIO_VERSION": "5008000", "OS_NAME": "linux"}
 
 _DIALECTS: Final = "KAMAILIO|OPENSER|OPENSIPS|SER|ALL|MAXCOMPAT"
 # With a blank after `#!`, or in capitals, a directive is a comment.
@@ -234,6 +234,9 @@ class Preprocessor:
     def _on_directive(self, line: SourceLine, directive: str, arguments: str) -> None:
         if directive in ("ifdef", "ifndef", "ifexp"):
             self._begin_conditional(directive, arguments)
+            operators = _STRING_OR_COMMENT_PATTERN.sub("0", arguments)
+            if directive == "ifexp" and re.search(r"[-+*/%^~]|\w\s*\(|[a-z]\s+[A-Z]", operators):
+                self._report(line, "the expression is not evaluated: replace it with 0 or 1")
         elif directive == "else" and self.ifdef_stack:
             name, is_active = self.ifdef_stack[-1]
             self.ifdef_stack[-1] = (_negate_condition_text(name), not is_active)
@@ -278,11 +281,14 @@ class Preprocessor:
             if left.isdigit() and other.isdigit():
                 return bool(_IFEXP_OPERATORS[compared[2]](int(left), int(other)))
             return (left == other) == (compared[2] != "!=")
-        is_known = plain in self.defined_names or plain.isdigit()
-        return is_known and self._defined_value(plain) != "0"
+        return self._defined_value(plain) != "0"
 
     def _defined_value(self, name: str) -> str:
-        return self.defines.get(name, _PREDEFINED_VERSIONS.get(name, name)).strip().strip("\"'")
+        """Return an operand's value: "0" for an undefined name, "1" for one without a value."""
+        if name.isidentifier():
+            default = _PREDEFINED_VALUES.get(name, str(int(name in self.defined_names)))
+            name = self.defines.get(name, "").strip() or default
+        return name.strip("\"'")
 
     def _on_define(self, line: SourceLine, directive: str, arguments: str) -> None:
         match = _DEFINE_PATTERN.match(arguments)

@@ -67,13 +67,14 @@ def _convert_number(builder: SettingsBuilder, name: str, value: str) -> None:
 
 def _convert_database_url(builder: SettingsBuilder, name: str, value: str) -> None:
     """Convert a database URL into `[storage] urls`, keeping its password out of the report."""
-    url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # strip the connection name or number
+    url = re.sub(r"^\s*(?:\w+\s*=>|\d+\s+)", "", value).strip()  # the connection's name or number
     scheme, _, path = url.partition("://")
     if path and scheme not in DATABASE_DEFAULT_PORTS:
         builder.report_decision(f"{name}: {scheme} databases are not supported")
         return
     # The old servers do not decode escapes in a password.
-    url = USERINFO_PATTERN.sub(lambda match: match[0].replace("%", "%25"), url, count=1)
+    account, sign, rest = url.rpartition("@")
+    url = account.replace("%", "%25").replace("@", "%40") + sign + rest
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
     location = _database_location(url) if path else ""
     if not location:
@@ -114,7 +115,7 @@ def _database_location(url: str) -> str:
         return ""
     if port not in (None, DATABASE_DEFAULT_PORTS[parts.scheme]):
         host = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    return host + parts.path
+    return host + parts.path if parts.path.strip("/") or "redis" in parts.scheme else ""
 
 
 def _convert_boolean(builder: SettingsBuilder, name: str, value: str) -> None:

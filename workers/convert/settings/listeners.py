@@ -154,7 +154,9 @@ def _convert_listener(
     port = _valid_port_or_default(builder, port, _default_port(builder, transport))
     address = f"{host}:{port}"
     known = builder.get_list_setting("listen", transport)
-    if any(listener.partition("=")[0] == address for listener in known):
+    if any(listener.endswith(f"={address}") for listener in known):
+        builder.report_decision(f"{address} is left out, because another listener advertises it")
+    if any(address in listener.split("=") for listener in known):
         return
     if match := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
         builder.constants[f"listener {match[1]}"] = f"{transport}:{address}"
@@ -162,7 +164,11 @@ def _convert_listener(
     if advertised and re.search(rf"(?i)\b(?!{transport}:){_TRANSPORT_PREFIX_REGEX}", advertised[0]):
         builder.report_decision("a listener cannot advertise another transport")
     if advertised and is_unicast_ip(advertised[1]) and (":" in host) == (":" in advertised[1]):
-        address += f"={advertised[1]}:{_valid_port_or_default(builder, advertised[2] or '', port)}"
+        suffix = f"={advertised[1]}:{_valid_port_or_default(builder, advertised[2] or '', port)}"
+        if any(f"={listener}".endswith(suffix) for listener in known):
+            builder.report_decision(f"only one {transport} listener can advertise {suffix[1:]}")
+        else:
+            address += suffix
     elif advertised:
         builder.report_decision(f"advertise an address of {host}'s family, not {advertised[1]}")
         if _DOMAIN_PATTERN.fullmatch(advertised[1].lower()) and not is_unicast_ip(advertised[1]):

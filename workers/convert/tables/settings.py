@@ -406,6 +406,7 @@ PRECONDITIONS_BY_SETTINGS: Final = {
     "rtpproxy.*": "*rtpproxy* *rtp_proxy* rtp_relay_*",
     "siptrace.duplicate_uri": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]*",
     "siptrace.*": "siptrace.trace_on=1 siptrace.trace_mode=[1-9]* sip_trace* hlog",
+    "websocket.*": "ws_handle_handshake",
     "uac.restore_*": "uac_replace_*",
     "uac.credential uac.auth_* uac_auth.*": "uac_auth* uac_req_send b2b_*",
 }
