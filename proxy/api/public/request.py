@@ -305,13 +305,15 @@ class Request(RequestEditor):
         return self._request.final_status < 300
 
     def drop(self) -> None:
-        """Discard the request without a response.
+        """Discard the request without a response. It has no effect after a final response.
 
         Example:
             if "friendly-scanner" in request.headers.get("User-Agent", ""):
                 request.drop()
         """
-        self._request.drop()
+        # The transaction must still retransmit a response, or send one that waits for a database.
+        if not (self._request.final_status or self._request.is_response_deferred):
+            self._request.drop()
 
     def relay(
         self,

@@ -49,8 +49,6 @@ class Fact(StrEnum):
     MULTIPLE_BRANCHES = "there is more than one target"
     GATEWAY_SELECTED = "a gateway is selected"
     GATEWAY_IN_REQUEST_URI = "the original has put the selected gateway into the Request-URI"
-    GATEWAY_FROM_DR_RULES = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
-    SEND_SOCKET_SET = "the send socket is set"
     NAT_CONTACT_FIXED = "the original has put the source address into the Contact"
     PRELOADED_ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
     NOT_RECORD_ROUTED = "the script has neither record-routed the request nor hidden its topology"

@@ -394,3 +394,11 @@ def test_parts_of_a_tel_uri_can_be_changed(tmp_path, change, expected):
     body = f"request.change_uri({change})\nrequest.reply(404, str(request.uri))"
     kit = kit_for(tmp_path, invite_handler(body))
     assert [sent.line for sent in kit.request("INVITE", "tel:+4930")] == [expected]
+
+
+def test_drop_after_a_response_keeps_the_transaction(tmp_path):
+    body = "await request.sleep(0.01)\nrequest.reply(200)\nrequest.drop()"
+    kit = kit_for(tmp_path, invite_handler(body))
+    kit.request("INVITE", BOB)
+    assert lines(kit.advance(0.1)) == ["200 OK"]
+    assert kit.world.worker.transaction_layer.server_transactions.count == 1
