@@ -240,6 +240,13 @@ def test_postgresql_booleans_read_as_the_old_servers_print_them():
     assert column(result, 0) == ["t", "f", 1, None]
 
 
+def test_report_hides_a_password_that_contains_an_at_sign(tmp_path):
+    settings = 'modparam("unknown", "db_url", "mysql://root:head@tail@192.0.2.9/kamailio")'
+    report = convert_text(tmp_path, KAMAILIO % (settings, "exit;"), "old.cfg").files["convert.txt"]
+    assert "@192.0.2.9" in report
+    assert "tail@" not in report
+
+
 def test_value_whose_type_postgresql_cannot_infer_is_reported(tmp_path):
     script = """sql_query("db", "SELECT a FROM t WHERE '$rU' LIKE concat(a, '%')", "r");"""
     setting = 'modparam("sqlops", "sqlcon", "db=>%s://127.0.0.1/a")'

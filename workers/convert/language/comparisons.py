@@ -49,6 +49,7 @@ from workers.convert.output.code import (
     str_literal,
     strip_or_none_suffix,
 )
+from workers.convert.runtime.values import parse_network
 from workers.convert.script.grammar import (
     BinaryOperation,
     Call,
@@ -124,7 +125,8 @@ def _translate_keyword_test(
         if not is_address:
             return None
         network = as_str(scope.translate_as_value(value.right)).text  # an address or a network
-        if re.search(r"^[^:]*[a-z][^:]*$", scope.constants.get(network, ""), re.I):
+        custom_parameter = scope.constants.get(network, "").strip("\"'")
+        if custom_parameter and not parse_network(custom_parameter):
             scope.add_report_note(f"{network}: a host name is not resolved", SEVERITY_SECURITY)
         address = scope.translate_as_value(value.left).text
         return PythonExpression(f"is_within({address}, {network})", BOOL_TYPE)

@@ -191,9 +191,8 @@ def _read_untransformed(
     if code is not None:
         if "original_uri" in code.text and scope.is_variable_assigned(MSG_APPLY_CHANGES_CALLS_KEY):
             scope.add_report_note(f"{text} does not change with msg_apply_changes()")
-        if re.search(r"fields\(uri|contact\.uri", key) and scope.may_have_fact(
-            Fact.NAT_CONTACT_FIXED
-        ):
+        is_contact_uri = key.startswith(("ct.fields(uri", "sel(contact.uri"))
+        if is_contact_uri and scope.may_have_fact(Fact.NAT_CONTACT_FIXED):
             scope.add_report_note(f"{text} is the received URI, without the source address")
         return code._replace(text=code.text.replace("MESSAGE", received_message_code(scope)))
     reader = scope.variable_readers.get(variable.variable_class) or _READER_BY_VARIABLE_CLASS.get(

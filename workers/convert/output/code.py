@@ -78,7 +78,7 @@ _SIDE_EFFECT_FREE_CALLS: Final = frozenset(
         ),
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
-            " auth_error failure failure_status is_timeout port_of find_contacts is_first_hop"
+            " auth_error failure_status is_timeout port_of find_contacts is_first_hop"
             " is_gateway has_stored_flag display_name with_uri_part"
             " is_myself is_nat_contact nat_test .get .get_all .table"
             " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"

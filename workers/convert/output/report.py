@@ -123,7 +123,7 @@ def summarize_verdicts(line_reports: list[SourceLineVerdict], has_general_proble
 
 # A password in a URL, or the value of a parameter that holds one.
 _PASSWORD_PATTERN: Final = re.compile(
-    r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)"
+    r"((?::[\w.-]+|//[\w.-]*):)[^\s\"',)]+(?=@)"
     r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
 )
 _COMMENT_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*")|#(?!!).*|//.*""")
