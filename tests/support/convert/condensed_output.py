@@ -9,7 +9,6 @@ from pathlib import Path
 from textwrap import wrap
 
 from tests.support.convert.conversion import REFUSAL, convert_text
-from workers.convert.functions.destinations import NOTE_ACK_IGNORES_DESTINATION
 from workers.convert.runtime.source import SOURCE_BY_HELPER_FUNCTION
 
 BOILERPLATE = (  # boilerplate present in every conversion
@@ -24,7 +23,8 @@ HEAD = re.compile(r" *(?:if|elif|else|for|while)\b.*:$")
 NO_PART = re.compile(r"^ *(?:if|for|while|async|try|with)\b|:$|  # ")
 SETTING = re.compile(r"(?:#!|;|modparam|loadmodule|[a-z][\w.]* *=[^=])")
 # Fragments do not set in-dialog requests aside, so most changes of the destination get this note.
-ACK_NOTE = re.compile(f"; {NOTE_ACK_IGNORES_DESTINATION}|{NOTE_ACK_IGNORES_DESTINATION}(?:; )?")
+ACK_TEXT = "an ACK does not get this destination: it follows its dialog's Route"
+ACK_NOTE = re.compile(f"; {ACK_TEXT}|{ACK_TEXT}(?:; )?")
 
 
 def script_of(title: str, lines: str) -> str:

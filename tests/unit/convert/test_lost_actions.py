@@ -7,10 +7,10 @@ import re
 import pytest
 
 from sipherd.testing import PolicyKit
+from tests.support.convert.condensed_output import ACK_TEXT
 from tests.support.convert.conversion import convert_text
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.conversion import NOTE_DIALOGS_NOT_TRACKED, NOTE_NO_DATABASE
-from workers.convert.functions.destinations import NOTE_ACK_IGNORES_DESTINATION
 from workers.convert.output.code import PythonExpression, is_side_effect_free
 
 ALARM = 'route[ALARM] { if ($si == "a") xlog("a"); else raise_event("a"); }'
@@ -50,9 +50,7 @@ def test_action_after_a_result_that_sipherd_never_has_is_reported(tmp_path, main
 )
 @pytest.mark.parametrize("change", ['$du = "sip:a";', 'sethost("a");', "ds_select_dst(1, 0);"])
 def test_destination_that_an_ack_would_get_is_reported(tmp_path, before, change, is_reported):
-    assert (
-        NOTE_ACK_IGNORES_DESTINATION in decisions(tmp_path, f"{before} {change} t_relay();")
-    ) == is_reported
+    assert (ACK_TEXT in decisions(tmp_path, f"{before} {change} t_relay();")) == is_reported
 
 
 @pytest.mark.parametrize(

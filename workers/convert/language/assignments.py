@@ -48,7 +48,7 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
     if statement.operator == ":=" and variable.variable_class == "avp":
         target = f"$(avp({variable.argument})[*])"
     elif statement.operator == "=" and variable.variable_class == "json":
-        if format_expression(value).lower() != "null":
+        if "/" not in target and format_expression(value).lower() != "null":
             scope.add_report_note(f"{target}: the value is parsed as JSON text, as with :=")
     elif statement.operator not in ("=", ":="):
         value = BinaryOperation(statement.operator[0], statement.target, value)
