@@ -58,7 +58,9 @@ _GATEWAY_FACTS: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_REQUEST_URI)
 _DESTINATION_IS_GATEWAY_EXPRESSION: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL_TYPE
 )
-_ACK_NOTE: Final = "an ACK does not get this destination: it follows its dialog's Route"
+NOTE_ACK_IGNORES_DESTINATION: Final = (
+    "an ACK does not get this destination: it follows its dialog's Route"
+)
 TARGET_UNCHANGED_FACT: Final = "no assignment has named a new target since the last relay"
 _CLEAR_DESTINATION_STATEMENT: Final = 'request.values["destination"] = None'
 _RURI_USER_EXPRESSION: Final = "uri_user(request.uri)"
@@ -88,17 +90,13 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
 def report_ack_ignores_destination(
     scope: TranslationScope, severity: str = SEVERITY_ROUTING
 ) -> None:
-    """Report a destination change that the original server would also apply to the ACK for a 2xx,
-    whereas sipherd does not.
-    """
+    """Report a destination change that the original would also apply to the ACK for a 2xx."""
     if scope.context == REQUEST_ROUTE_CONTEXT and scope.may_have_fact(Fact.ACK_TAKES_SAME_PATH):
-        scope.add_report_note(_ACK_NOTE, severity)
+        scope.add_report_note(NOTE_ACK_IGNORES_DESTINATION, severity)
 
 
 def _emit_uri_change(scope: TranslationScope, text: str, changes_host: bool) -> PythonExpression:
-    """Emit a change of the Request-URI; `changes_host` is True if it changes the host or the
-    port.
-    """
+    """Emit a change of the Request-URI; `changes_host` also covers the port."""
     if scope.context == REPLY_ROUTE_CONTEXT:
         return scope.skip_statement("a response has no Request-URI")
     scope.emit_line(text)
@@ -273,11 +271,7 @@ def _define_user_case(scope: TranslationScope) -> None:
 
 
 def _uses_unsaved_location_table(scope: TranslationScope, call: Call) -> bool:
-    """Return True, and add a report note, if a call reads a location table that the script never
-    fills.
-
-    An example is the table "aliases".
-    """
+    """Report a location table that the script never fills, such as "aliases"; True if so."""
     table = argument_text(scope, call)
     if table in ("", "location") or re.search(rf"save\(\s*.?{re.escape(table)}", scope.script_text):
         return False
@@ -345,9 +339,7 @@ def emit_next_hop(scope: TranslationScope, code: PythonExpression) -> None:
 
 
 def _emit_clear_loose_route_next_hop(scope: TranslationScope) -> None:
-    """Emit code that removes the Route headers, if `loose_route()` may have made one the next
-    hop.
-    """
+    """Remove the Route headers if `loose_route()` may have made one of them the next hop."""
     if scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE) and scope.context != REPLY_ROUTE_CONTEXT:
         scope.emit_line("request.remove_routes()")
         scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)

@@ -65,6 +65,7 @@ from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 _DIALOG_CREATING_METHODS: Final = {"INVITE", "SUBSCRIBE"}
 _FAILURE_RESULT_EXPR: Final = 'request.values["failure"]'
 _FAILURE_STATUS_EXPR: Final = "failure_status(request)"
+_NO_RESPONSE_REASON: Final = "there is no response at this point"
 # The key in `request.values` that holds the armed route of each type.
 _REQUEST_VALUES_KEY_BY_ROUTE_TYPE: Final = {
     "failure_route": "on_failure",
@@ -221,24 +222,24 @@ def _report_missing_route_headers(scope: TranslationScope) -> None:
     later_facts: set[str] = set()
     armed = [*path.facts_with_prefix("branch_route["), *path.facts_with_prefix("onreply_route[")]
     for key in (*armed, DEFAULT_ONREPLY_ROUTE_KEY):
-        if known := scope.previous_pass_route_summaries.get(key):
-            later_facts |= known.added_request_facts
-            if key.startswith("branch") and known.flow_state_after_return:
-                left = known.flow_state_after_return.request_types_with_fact(Fact.NOT_RECORD_ROUTED)
-                unrouted &= left | ~path.request_types_with_fact(key)
+        if route := scope.previous_pass_route_summaries.get(key):
+            later_facts |= route.added_request_facts
+            if key.startswith("branch") and route.flow_state_after_return:
+                after = route.flow_state_after_return.request_types_with_fact(
+                    Fact.NOT_RECORD_ROUTED
+                )
+                unrouted &= after | ~path.request_types_with_fact(key)
 
     def unrouted_methods(fact: Fact) -> set[str]:
         kinds = -1 if fact in later_facts else path.request_types_with_fact(fact)
         return path.restricted_to(unrouted & kinds).methods
 
-    fixed = path.request_types_with_fact(Fact.NAT_CONTACT_FIXED) & path.request_types_with_fact(
-        Fact.PATH_HEADER_NOT_ADDED
-    )
-    if "REGISTER" in path.restricted_to(fixed).methods:
+    nat_fixed = path.restricted_to(path.request_types_with_fact(Fact.NAT_CONTACT_FIXED))
+    without_path = nat_fixed.request_types_with_fact(Fact.PATH_HEADER_NOT_ADDED)
+    if "REGISTER" in path.restricted_to(without_path).methods:
         scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
-    if methods := " and ".join(
-        sorted(unrouted_methods(Fact.NAT_CONTACT_FIXED) & _DIALOG_CREATING_METHODS)
-    ):
+    fixed_methods = unrouted_methods(Fact.NAT_CONTACT_FIXED) & _DIALOG_CREATING_METHODS
+    if methods := " and ".join(sorted(fixed_methods)):
         scope.add_report_note(f"Contact stays as it is: call request.record_route() for {methods}")
     if "INVITE" in unrouted_methods(Fact.DIALOG_TRACKED):
         text = "sipherd adds Record-Route to every call that it tracks or anchors"
@@ -252,16 +253,13 @@ def _report_missing_route_headers(scope: TranslationScope) -> None:
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:
-    """Return the default `relay()` options that tm's `fr_timer` and `disable_6xx_block` translate
-    to.
-    """
+    """Return the `relay()` options for tm's `fr_timer` and `disable_6xx_block`."""
     text = scope.modparam("tm.fr_timer") or scope.modparam("tm.fr_timeout")
     seconds = float(text) if text.isdigit() else 0
     seconds /= 1000 if seconds > 120 else 1  # Kamailio takes small values for seconds
     options = {"response_timeout": seconds} if 0 < seconds < 30 else {}
-    return options | (
-        {"continue_on_6xx": True} if scope.is_modparam_enabled("tm.disable_6xx_block") else {}
-    )
+    continues_on_6xx = scope.is_modparam_enabled("tm.disable_6xx_block")
+    return options | ({"continue_on_6xx": True} if continues_on_6xx else {})
 
 
 def _translate_address_argument(scope: TranslationScope, call: Call) -> str | None:
@@ -270,11 +268,8 @@ def _translate_address_argument(scope: TranslationScope, call: Call) -> str | No
     Return "" if the call has no address, and None if its arguments are not understood.
     """
     arguments = [argument_text(scope, call, at) for at in range(len(call.arguments))]
-    if (
-        len(arguments) == 2
-        and re.fullmatch(r"[1-9]\d+|\$.+", arguments[1])
-        and not _RELAY_FLAGS_PATTERN.fullmatch(arguments[0])
-    ):
+    has_port = len(arguments) == 2 and re.fullmatch(r"[1-9]\d+|\$.+", arguments[1])
+    if has_port and not _RELAY_FLAGS_PATTERN.fullmatch(arguments[0]):
         arguments = [":".join(arguments)]
     for flags in filter(_RELAY_FLAGS_PATTERN.fullmatch, arguments):
         if not _IGNORABLE_RELAY_FLAGS_PATTERN.fullmatch(flags):
@@ -337,9 +332,8 @@ def _record_armed_route_states(scope: TranslationScope, kind: str) -> bool:
     added = [Fact.REQUEST_RELAYED, TARGET_UNCHANGED_FACT] * (kind == "failure_route")
     state = scope.flow_state.with_facts(added, removed)
     for key in scope.flow_state.facts_with_prefix(f"{kind}["):
-        scope.record_route_entry(
-            key, state.restricted_to(scope.flow_state.request_types_with_fact(key))
-        )
+        armed_for = scope.flow_state.request_types_with_fact(key)
+        scope.record_route_entry(key, state.restricted_to(armed_for))
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
     return has_effect
 
@@ -414,7 +408,7 @@ def _convert_response_status_test(scope: TranslationScope, call: Call) -> Python
     """Translate `t_check_status("486|408")` and the tests for a timeout."""
     context, name = scope.context, call.name
     if context not in (REPLY_ROUTE_CONTEXT, FAILURE_ROUTE_CONTEXT):
-        return reject_call(scope, call, "there is no response at this point")
+        return reject_call(scope, call, _NO_RESPONSE_REASON)
     if not scope.is_kamailio and scope.current_function.name == DEFAULT_ONREPLY_ROUTE_KEY:
         scope.skip_statement("this test is false in OpenSIPS, which has no transaction here yet")
         return FALSE_LITERAL
@@ -430,9 +424,8 @@ def _convert_response_status_test(scope: TranslationScope, call: Call) -> Python
         text = in_any if name.startswith("t_any") else test.format(_FAILURE_RESULT_EXPR)
         return PythonExpression(text, BOOL_TYPE)
     if argument_text(scope, call) == "last":
-        return PythonExpression(
-            f"{_FAILURE_RESULT_EXPR}.response is None", BOOL_TYPE, COMPARISON_PRECEDENCE
-        )
+        text = f"{_FAILURE_RESULT_EXPR}.response is None"
+        return PythonExpression(text, BOOL_TYPE, COMPARISON_PRECEDENCE)
     return PythonExpression(f"not {_FAILURE_RESULT_EXPR}.had_response", BOOL_TYPE, NOT_PRECEDENCE)
 
 
@@ -440,20 +433,15 @@ def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonE
     """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
     is_status = variable.variable_class in ("rs", "T_reply_code")
     if scope.context == REPLY_ROUTE_CONTEXT:
-        return PythonExpression(
-            *(("reply.status", INT_TYPE) if is_status else ("reply.reason", STR_TYPE))
-        )
-    if variable.variable_class in ("rs", "rr"):
+        status, reason = "reply.status", "reply.reason"
+    elif variable.variable_class in ("rs", "rr"):
         return NONE_LITERAL
-    if scope.context != FAILURE_ROUTE_CONTEXT:
-        return scope.report_unsupported(
-            f"${variable.variable_class}", "there is no response at this point"
-        )
-    if is_status:
-        return PythonExpression(_FAILURE_STATUS_EXPR, INT_TYPE)
-    return PythonExpression(
-        f'getattr({_FAILURE_RESULT_EXPR}.response, "reason", "Request Timeout")', STR_TYPE
-    )
+    elif scope.context == FAILURE_ROUTE_CONTEXT:
+        status = _FAILURE_STATUS_EXPR
+        reason = f'getattr({_FAILURE_RESULT_EXPR}.response, "reason", "Request Timeout")'
+    else:
+        return scope.report_unsupported(f"${variable.variable_class}", _NO_RESPONSE_REASON)
+    return PythonExpression(status, INT_TYPE) if is_status else PythonExpression(reason, STR_TYPE)
 
 
 def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -524,19 +512,11 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     for name in sorted(fields - {*_UAC_REQ_FIELDS}):
         text = f"{format_expression(call)}: $uac_req({name}) is not converted"
         scope.add_report_note(text, SEVERITY_MINOR if name == "callid" else SEVERITY_ROUTING)
-    values = {
-        name: as_str(translate_variable(scope, f"$uac_req({name})"))
-        for name in _UAC_REQ_FIELDS
-        if name in fields
-    }
-    arguments = [
-        template.format(values[name].text, ruri=values["ruri"].text)
-        if name in values
-        else template.replace("{} or ", "").format(ruri=values["ruri"].text)
-        for name, template in _UAC_REQ_FIELDS.items()
-        if name in values or name in ("furi", "ouri")
-    ]
-    scope.emit_line(f"request.send_request({', '.join(arguments)})")
+    values = {name: as_str(translate_variable(scope, f"$uac_req({name})")).text for name in fields}
+    for name in ("furi", "ouri"):  # both default to the Request-URI
+        values[name] = " or ".join(filter(None, (values.get(name), values["ruri"])))
+    given = (code.format(values[name]) for name, code in _UAC_REQ_FIELDS.items() if name in values)
+    scope.emit_line(f"request.send_request({', '.join(given)})")
     return TRUE_LITERAL
 
 
@@ -546,15 +526,14 @@ _UNSUPPORTED_UAC_METHOD_REGEX: Final = (
 _MANAGED_UAC_HEADER_REGEX: Final = (
     r'(?i)\$uac_req\(hdrs\)\s*=(?:"[^"]*"|[^;"])*?"(?:[^"]*\\n)?(?:Route|From|To|Via|CSeq|Call-ID):'
 )
-# With a next hop, a request for a local user passes the policy, as it passes the script.
 _UAC_REQ_FIELDS: Final = {
     "method": "{}",
     "ruri": "{}",
     "hdrs": "headers=header_pairs({})",
     "body": "body={}",
-    "furi": "from_uri={} or {ruri}",
+    "furi": "from_uri={}",
     "turi": "to_uri={} or None",
-    "ouri": "next_hop={} or {ruri}",
+    "ouri": "next_hop={}",  # so a request for a local user passes the policy, as in Kamailio
 }
 HANDLERS: Final[dict[str, CallTranslator]] = {
     "relay": convert_relay,

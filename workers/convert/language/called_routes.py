@@ -128,12 +128,12 @@ def _update_facts_after_call(scope: TranslationScope, summary: TranslatedRouteSu
             ~entered.reachable_request_types_mask
         ).request_type_mask_by_facts.items()
     ]
-    for (before, ours), (given, theirs), (after, returning) in product(
+    for (before, calling), (given, entering), (after, returning) in product(
         scope.flow_state.request_type_mask_by_facts.items(),
         entered.request_type_mask_by_facts.items(),
         left.request_type_mask_by_facts.items(),
     ):
-        if kinds := ours & theirs & returning:  # facts from the route's other callers do not count
+        if kinds := calling & entering & returning:  # facts from other callers do not count
             groups.append(
                 (after & (before | summary.added_request_facts) | (before - given), kinds)
             )

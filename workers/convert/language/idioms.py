@@ -60,7 +60,7 @@ def conversion_modes(value: Expression) -> set[str]:
     """Return the names of the conversion rules that apply to the function calls in an
     expression.
     """
-    calls = (each.name for each in walk_expression(value) if isinstance(each, Call))
+    calls = (node.name for node in walk_expression(value) if isinstance(node, Call))
     return {FUNCTION_MAP[name].conversion_mode for name in calls if name in FUNCTION_MAP}
 
 
@@ -90,7 +90,7 @@ def selects_ack_or_cancel(test: Expression, result: bool = True) -> bool:
 def called_functions(statement: Statement) -> list[Call]:
     """Return the calls in a statement's own condition or value, without those in its blocks."""
     value = getattr(statement, "test", None) or getattr(statement, "value", None)
-    return [each for each in walk_expression(value) if isinstance(each, Call)] if value else []
+    return [node for node in walk_expression(value) if isinstance(node, Call)] if value else []
 
 
 def walk_statements(
@@ -99,16 +99,15 @@ def walk_statements(
     """Yield the statements, those in their blocks, and those in the routes that they call."""
     waiting, seen = statements[::-1], set()
     while waiting:
-        each = waiting.pop()
-        if for_ack_or_cancel and isinstance(each, IfStatement) and _tested_methods(each.test):
-            waiting += (each.then_body if selects_ack_or_cancel(each.test) else each.else_body)[
-                ::-1
-            ]
+        current = waiting.pop()
+        if for_ack_or_cancel and isinstance(current, IfStatement) and _tested_methods(current.test):
+            is_taken = selects_ack_or_cancel(current.test)
+            waiting += reversed(current.then_body if is_taken else current.else_body)
             continue
-        yield each
-        blocks = [getattr(each, name, []) for name in ("then_body", "else_body", "body")]
-        blocks += [body for _, body in getattr(each, "cases", ())]
-        for call in called_functions(each):
+        yield current
+        blocks = [getattr(current, name, []) for name in ("then_body", "else_body", "body")]
+        blocks += [body for _, body in getattr(current, "cases", ())]
+        for call in called_functions(current):
             if (key := (call.name, _first_argument(call))) in routes and key not in seen:
                 seen.add(key)
                 blocks.append(routes[key].body)
@@ -137,18 +136,18 @@ def severity_of_unconverted_route(block: RouteBlock, routes: RouteBlocksByTypeAn
     route.
     """
     statements = [*walk_statements(block.body, routes)]
-    names = {call.name for each in statements for call in called_functions(each)}
-    tests = " ".join(format_expression(each.test) for each in statements if hasattr(each, "test"))
+    names = {call.name for node in statements for call in called_functions(node)}
+    tests = " ".join(format_expression(node.test) for node in statements if hasattr(node, "test"))
     if "ws_handle_handshake" in names and re.search(
         r"[$@]|_ip\b", _WS_UPGRADE_VARIABLE_PATTERN.sub("", tests)
     ):
         return SEVERITY_SECURITY  # the script restricts who may connect
     if replaced := _BUILT_IN_FUNCTION_REGEX_BY_ROUTE.get(block.name or block.route_type):
         actions = find_unconverted_actions(block.body, routes)
-        is_minor = all(re.match(replaced, each) for each in actions)
+        is_minor = all(re.match(replaced, action) for action in actions)
     else:
         is_minor = names <= {*LOG_FUNCTIONS} and all(
-            isinstance(each, IfStatement | ExpressionStatement) for each in statements
+            isinstance(node, IfStatement | ExpressionStatement) for node in statements
         )
     return SEVERITY_MINOR if is_minor and not block.syntax_error else SEVERITY_ROUTING
 
@@ -174,6 +173,8 @@ def _is_safe_to_omit(call: Call, for_ack_or_cancel: bool) -> bool:
     row = FUNCTION_MAP.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")
+    if call.name == "dlg_manage":  # the core matches ACK and CANCEL to their dialog
+        return for_ack_or_cancel
     if row.conversion_mode == "flag":
         return for_ack_or_cancel or call.name.startswith("is")
     if row.conversion_mode == "relay":  # the core relays them, but not to an address of the script
