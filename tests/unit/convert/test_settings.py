@@ -76,6 +76,7 @@ HEP = modparam("siptrace.duplicate_uri", "sip:10.0.0.9:9060") + modparam("siptra
         (modparam("rtpengine.db_url", "sqlite:///a"), "media.table", "rtpengine"),
         (modparam("dispatcher.ds_ping_interval", 20), "gateways.dispatcher.probe", 20),
         ('#!ifexp NONE < 1 && OS_NAME == "linux"\nchildren=3\n#!endif', "workers.udp", 3),
+        ("children=010", "workers.udp", 8),
         ("listen=tcp:10.0.0.1", "streams.per_source", 131_072),
         ('loadmodule "auth.so"', "auth.nonce_lifetime", 30),
         ('loadmodule "registrar.so"', "registrar.path_mode", "none"),

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from workers.convert.output.code import split_outside_brackets
+from workers.convert.runtime.values import python_regex
 from workers.convert.script.reading import SourceLine, read_source_lines, uses_m4
 from workers.convert.script.tokens import MAX_DEFINE_DEPTH
 
@@ -55,10 +56,11 @@ class SubstdefRule(NamedTuple):
     flag `g`, and otherwise 1.
     """
 
+    name: str
     pattern: re.Pattern[str]
     replacement: str
     max_replacements: int
-    definition: str | None  # what replaces the pattern as a whole word outside strings
+    definition: str | None  # what replaces `name` as a whole word outside strings
 
     def apply(self, line: str) -> str:
         """Return `line` with the substitution applied to its strings, variables and names."""
@@ -68,10 +70,8 @@ class SubstdefRule(NamedTuple):
                 pieces[at] = self.pattern.sub(
                     self._expand_backreferences, piece, self.max_replacements
                 )
-            elif self.definition is not None and self.pattern.pattern in piece:
-                pieces[at] = re.sub(
-                    rf"\b{self.pattern.pattern}\b", lambda _: self.definition, piece
-                )
+            elif self.definition is not None and self.name in piece:
+                pieces[at] = re.sub(rf"\b{self.name}\b", lambda _: self.definition, piece)
         return "".join(pieces)
 
     def _expand_backreferences(self, match: re.Match[str]) -> str:
@@ -238,6 +238,8 @@ class Preprocessor:
             if directive == "ifexp" and re.search(r"[-+*/%^~]|\w\s*\(|[a-z]\s+[A-Z]", operators):
                 self._report(line, "the expression is not evaluated: replace it with 0 or 1")
         elif directive == "else" and self.ifdef_stack:
+            if arguments:
+                self._report(line, "Kamailio 5.6 ignores an #!else that is not alone on its line")
             name, is_active = self.ifdef_stack[-1]
             self.ifdef_stack[-1] = (_negate_condition_text(name), not is_active)
         elif directive == "endif" and self.ifdef_stack:
@@ -314,32 +316,34 @@ class Preprocessor:
         self.defines[name] = self._apply_substitutions(strip_comments(value))
 
     def _on_subst_directive(self, line: SourceLine, directive: str, arguments: str) -> None:
-        text = strip_comments(arguments).strip("\"'")
-        separator = re.escape(text[:1])
-        parts = re.split(rf"(?<!\\){separator}", text[1:]) if text else []
+        text = strip_comments(arguments).strip("\"'").replace("\\\\", "\\")
+        parts = re.split(rf"(?<!\\){re.escape(text[:1])}", text[1:]) if text else []
         if len(parts) < 2:
             return
-        old, flags, definition = parts[0], "".join(parts[2:]), None
-        new = self._apply_substitutions(f'"{parts[1]}"')[1:-1].replace(f"\\{text[0]}", text[0])
-        if re.search(r"\$\(?\w", new) and old not in self._command_line_defines:
+        name, flags = parts[0], "".join(parts[2:])
+        # Earlier rules change this one too, so HOST_B still matches after a rule for HOST.
+        old, new = (self._apply_substitutions(f'"{part}"')[1:-1] for part in parts[:2])
+        new, definition = new.replace(f"\\{text[0]}", text[0]), None
+        if re.search(r"\$\(?\w", new) and name not in self._command_line_defines:
             self._report(
-                line, f"Kamailio evaluates {new} at its start: give the value with -A {old}=..."
+                line, f"{new} is evaluated at the start: give the value with -A {name}=..."
             )
-        if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(old):
-            self.defined_names.add(old)
-            self.substituted_names.add(old)
-            new = self.defines[old] if old in self._command_line_defines else new
-            definition = self.defines[old] = f'"{new}"' if directive == "substdefs" else new
+        if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(name):
+            self.defined_names.add(name)
+            self.substituted_names.add(name)
+            new = self.defines[name] if name in self._command_line_defines else new
+            definition = self.defines[name] = f'"{new}"' if directive == "substdefs" else new
         try:
-            pattern = re.compile(old, re.IGNORECASE if "i" in flags else 0)
+            pattern = re.compile(python_regex(old), re.IGNORECASE if "i" in flags else 0)
         except re.error:
             pattern = re.compile(re.escape(old))
-        needle = old if _IDENTIFIER_PATTERN.fullmatch(old) and "i" not in flags else ""
-        rule = SubstdefRule(pattern, new, int("g" not in flags), definition)
+        is_literal = old == name and _IDENTIFIER_PATTERN.fullmatch(old) and "i" not in flags
+        needle = old if is_literal else ""
+        rule = SubstdefRule(name, pattern, new, int("g" not in flags), definition)
         self.substitutions.append((needle, rule))
-        for name in self.defines.keys() - {old}:  # a rule applies where a name is used
-            if needle in self.defines[name]:
-                self.defines[name] = rule.apply(self.defines[name])
+        for other in self.defines.keys() - {name}:  # a rule applies where a name is used
+            if needle in self.defines[other]:
+                self.defines[other] = rule.apply(self.defines[other])
 
 
 def strip_comments(text: str) -> str:

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from workers.convert.language.scope import SCRIPT_CDR_FIELDS_KEY
 from workers.convert.script.reading import read_script_text
+from workers.convert.script.tokens import parse_script_number
 from workers.convert.settings import listeners, tls
 from workers.convert.settings.listeners import LOOPBACK_ADDRESS, is_unicast_ip
 from workers.convert.tables.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, split_words
@@ -49,7 +50,9 @@ def _convert_number(builder: SettingsBuilder, name: str, value: str) -> None:
     if not match:
         builder.report_decision(f"{name}: {value} is not a number")
         return
-    number: float = int(match[1]) or (math.inf if name.startswith("registrar.max_") else 0)
+    number: float = parse_script_number(match[1]) or (
+        math.inf if name.startswith("registrar.max_") else 0
+    )
     is_in_milliseconds = name.startswith("tm.") and builder.is_kamailio
     if is_in_milliseconds and number > MAX_TIMER_VALUE_MEANING_SECONDS:
         number = number / 1000 if name == "tm.fr_timer" else math.ceil(number / 1000)
