@@ -224,8 +224,10 @@ class ProxyRequest(ServerRequest):
         )
 
     def drop(self) -> None:
-        """Drop the request without sending any response."""
-        self.dropped = True
+        """Drop the request without sending any response; do nothing if it already has one."""
+        # The transaction must still retransmit a response, or send one that waits for a database.
+        if not (self.final_status or self.is_response_deferred):
+            self.dropped = True
 
     def relay(
         self,

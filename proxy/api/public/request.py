@@ -311,9 +311,7 @@ class Request(RequestEditor):
             if "friendly-scanner" in request.headers.get("User-Agent", ""):
                 request.drop()
         """
-        # The transaction must still retransmit a response, or send one that waits for a database.
-        if not (self._request.final_status or self._request.is_response_deferred):
-            self._request.drop()
+        self._request.drop()
 
     def relay(
         self,
