@@ -58,7 +58,7 @@ PING_TIMEOUT_S = 3.0
 POLL_INTERVAL_S = 0.02
 MAX_MEMORY_GROWTH_BYTES = 1 << 20
 BROKEN_VERSION_SOURCE_EDITS: SourceEdits = {
-    "control/process": ("asyncio.run(_serve(child))", "1 / 0")
+    "control/process": ("asyncio.run(_serve(process_context))", "1 / 0")
 }
 MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of a short run
 
