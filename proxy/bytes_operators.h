@@ -34,16 +34,16 @@ BYTES_OPERATOR PyObject *bytes_slice(PyObject *text, Py_ssize_t start, Py_ssize_
 
 BYTES_OPERATOR PyObject *bytes_concatenate(PyObject *left, PyObject *right)
 {
-    Py_ssize_t size = PyBytes_GET_SIZE(left), more = PyBytes_GET_SIZE(right);
-    PyObject *made;
-    if (!size || !more)
+    Py_ssize_t size = PyBytes_GET_SIZE(left), right_size = PyBytes_GET_SIZE(right);
+    PyObject *result;
+    if (!size || !right_size)
         return Py_NewRef(size ? left : right);
-    made = PyBytes_FromStringAndSize(NULL, size + more);
-    if (made) {
-        memcpy(PyBytes_AS_STRING(made), PyBytes_AS_STRING(left), size);
-        memcpy(PyBytes_AS_STRING(made) + size, PyBytes_AS_STRING(right), more);
+    result = PyBytes_FromStringAndSize(NULL, size + right_size);
+    if (result) {
+        memcpy(PyBytes_AS_STRING(result), PyBytes_AS_STRING(left), size);
+        memcpy(PyBytes_AS_STRING(result) + size, PyBytes_AS_STRING(right), right_size);
     }
-    return made;
+    return result;
 }
 
 BYTES_OPERATOR PyObject *bytes_add(PyObject *left, PyObject *right)
@@ -73,8 +73,8 @@ BYTES_OPERATOR int bytes_contain(PyObject *text, PyObject *part)
 BYTES_OPERATOR PyObject *bytes_join(PyObject *separator, PyObject *parts)
 {
     Py_ssize_t count, size = 0, i;
-    PyObject **items, *made;
-    char *at;
+    PyObject **items, *result;
+    char *out;
     if (!PyBytes_CheckExact(separator) || PyBytes_GET_SIZE(separator) ||
         !(PyTuple_CheckExact(parts) || PyList_CheckExact(parts)))
         return _PyBytes_Join(separator, parts);
@@ -87,12 +87,12 @@ BYTES_OPERATOR PyObject *bytes_join(PyObject *separator, PyObject *parts)
     }
     if (count == 1)
         return Py_NewRef(items[0]);
-    made = PyBytes_FromStringAndSize(NULL, size);
-    if (!made)
+    result = PyBytes_FromStringAndSize(NULL, size);
+    if (!result)
         return NULL;
-    for (i = 0, at = PyBytes_AS_STRING(made); i < count; at += PyBytes_GET_SIZE(items[i++]))
-        memcpy(at, PyBytes_AS_STRING(items[i]), PyBytes_GET_SIZE(items[i]));
-    return made;
+    for (i = 0, out = PyBytes_AS_STRING(result); i < count; out += PyBytes_GET_SIZE(items[i++]))
+        memcpy(out, PyBytes_AS_STRING(items[i]), PyBytes_GET_SIZE(items[i]));
+    return result;
 }
 #define _PyBytes_Join bytes_join
 #endif

@@ -23,9 +23,9 @@ cdef dict _cache_by_text
 cdef dict _cache_by_sockaddr
 cdef list _recent_address_cache
 
-@cython.locals(found=Address, text=bytes, raw=bytes)
+@cython.locals(address=Address, text=bytes, raw=bytes)
 cpdef Address parse_address(bytes host, int port)
-@cython.locals(found=Address, slot="unsigned int", p="const unsigned char *", size=Py_ssize_t)
+@cython.locals(address=Address, slot="unsigned int", p="const unsigned char *", size=Py_ssize_t)
 cpdef Address address_from_sockaddr(bytes raw)
 cpdef Address address_with_transport(
     Address address, int transport, unsigned long long flow=*, bytes name=*

@@ -95,9 +95,9 @@ class Address:
 
 def parse_address(host: bytes, port: int) -> Address:
     """Return the cached `Address` for an IP literal and port; raise ValueError if invalid."""
-    found = _cache_by_text.get((host, port))
-    if found is not None:
-        return found
+    address = _cache_by_text.get((host, port))
+    if address is not None:
+        return address
     if not 0 <= port <= 65535:
         raise ValueError(f"{port} is not a port")
     text = host[1:-1] if host[:1] == b"[" and host[-1:] == b"]" else host
@@ -113,11 +113,11 @@ def parse_address(host: bytes, port: int) -> Address:
             raw = _ipv4_sockaddr(text, port)
     except (AddressValueError, UnicodeDecodeError) as error:
         raise ValueError(f"{host!r} is not an IP address") from error
-    found = address_from_sockaddr(raw)
+    address = address_from_sockaddr(raw)
     if len(_cache_by_text) >= _MAX_CACHED_ADDRESSES:
         _cache_by_text.clear()
-    _cache_by_text[(host, port)] = found
-    return found
+    _cache_by_text[(host, port)] = address
+    return address
 
 
 def address_from_sockaddr(raw: bytes) -> Address:
@@ -128,18 +128,18 @@ def address_from_sockaddr(raw: bytes) -> Address:
         return _build_address(raw)  # raises ValueError
     # Hash the port and the last bytes of the IPv4 or IPv6 host.
     slot = (p[3] + 31 * p[2] + 7 * p[7] + 113 * p[6] + 13 * p[size - 5]) & 255
-    found = _recent_address_cache[slot]
-    if found is not None and found.sockaddr == raw:
-        return found
-    found = _cache_by_sockaddr.get(raw)
-    if found is not None:
-        _recent_address_cache[slot] = found
-        return found
-    found = _build_address(raw)
+    address = _recent_address_cache[slot]
+    if address is not None and address.sockaddr == raw:
+        return address
+    address = _cache_by_sockaddr.get(raw)
+    if address is not None:
+        _recent_address_cache[slot] = address
+        return address
+    address = _build_address(raw)
     if len(_cache_by_sockaddr) >= _MAX_CACHED_ADDRESSES:
         _cache_by_sockaddr.clear()
-    _cache_by_sockaddr[raw] = _recent_address_cache[slot] = found
-    return found
+    _cache_by_sockaddr[raw] = _recent_address_cache[slot] = address
+    return address
 
 
 def uncached_address(raw: bytes) -> Address:

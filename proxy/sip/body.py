@@ -9,10 +9,10 @@ from proxy.sip.message import Message, parse
 def with_body(message: Message, body: bytes, content_type: bytes = b"") -> Message:
     """Return a copy of the message with a new body and, if given, a new Content-Type."""
     length = b"%d" % len(body)
-    changed = parse(_headers_with_value(message, CONTENT_LENGTH, b"Content-Length", length) + body)
+    rebuilt = parse(_headers_with_value(message, CONTENT_LENGTH, b"Content-Length", length) + body)
     if not content_type:
-        return changed
-    return parse(_headers_with_value(changed, CONTENT_TYPE, b"Content-Type", content_type) + body)
+        return rebuilt
+    return parse(_headers_with_value(rebuilt, CONTENT_TYPE, b"Content-Type", content_type) + body)
 
 
 def _headers_with_value(message: Message, header_id: int, name: bytes, value: bytes) -> bytes:

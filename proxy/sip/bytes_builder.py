@@ -10,9 +10,9 @@ import cython
 
 if not cython.compiled:
 
-    def put_bytes(room: bytearray, offset: int, p: bytes, start: int, size: int) -> None:
+    def put_bytes(buffer: bytearray, offset: int, p: bytes, start: int, size: int) -> None:
         """Copy p[start:start + size] to room[offset:]."""
-        room[offset : offset + size] = p[start : start + size]
+        buffer[offset : offset + size] = p[start : start + size]
 
 
 _INITIAL_CAPACITY = 4096  # large enough for almost every message

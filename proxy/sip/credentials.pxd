@@ -39,9 +39,9 @@ cdef class Credentials:
     cdef readonly bytes cnonce
 
 
-@cython.locals(p=Bytes, out="int[24]", end=int, i=int, count=int, slot=int, param_values=list)
+@cython.locals(p=Bytes, offsets="int[24]", end=int, i=int, count=int, slot=int, param_values=list)
 cpdef Credentials parse_credentials(bytes value)
-@cython.locals(length=int, slot=int, first=int)
+@cython.locals(length=int, slot=int, first_letter=int)
 cdef int _param_index(Bytes data, int start, int end) except -2
 @cython.locals(text=bytes)
 cdef bytes _unquote_value(bytes value, Bytes data, int start, int end)

@@ -99,7 +99,7 @@ def parse_credentials(value: bytes) -> Credentials | None:
     p = value
     if not cython.compiled:
         p = value + b"\0"
-        out = [0] * 24
+        offsets = [0] * 24
     end = len(value)
     if not equals_ignore_case(p, 0, min(6, end), b"digest") or (end > 6 and not LWS_CHARS[p[6]]):
         return None
@@ -113,17 +113,17 @@ def parse_credentials(value: bytes) -> Credentials | None:
         count += 1
         if count > _MAX_PARAMS:
             raise BadMessage("Credentials with too many parameters")
-        i = scan_param(p, i, end, out)
-        if out[22] < 0 or out[22] == out[23]:
+        i = scan_param(p, i, end, offsets)
+        if offsets[22] < 0 or offsets[22] == offsets[23]:
             raise BadMessage("Credentials with a parameter without a value")
         if i < end and p[i] != ord(","):
             raise BadMessage("Credentials with junk between parameters")
-        slot = _param_index(p, out[20], out[21])
+        slot = _param_index(p, offsets[20], offsets[21])
         if slot < 0:
             continue
         if param_values[slot] is not None:
             raise BadMessage("Credentials with a duplicate parameter")
-        param_values[slot] = _unquote_value(value, p, out[22], out[23])
+        param_values[slot] = _unquote_value(value, p, offsets[22], offsets[23])
     return _build_credentials(param_values)
 
 
@@ -133,18 +133,18 @@ def _param_index(data: bytes, start: int, end: int) -> int:
     Return -1 for a parameter that is ignored.
     """
     length = end - start
-    first = data[start] | 32
+    first_letter = data[start] | 32
     slot = -1
     if length == 8:
-        slot = _USERNAME_PARAM_INDEX if first == ord("u") else _RESPONSE_PARAM_INDEX
+        slot = _USERNAME_PARAM_INDEX if first_letter == ord("u") else _RESPONSE_PARAM_INDEX
     elif length == 5:
-        slot = _REALM_PARAM_INDEX if first == ord("r") else _NONCE_PARAM_INDEX
+        slot = _REALM_PARAM_INDEX if first_letter == ord("r") else _NONCE_PARAM_INDEX
     elif length == 3:
-        slot = _URI_PARAM_INDEX if first == ord("u") else _QOP_PARAM_INDEX
+        slot = _URI_PARAM_INDEX if first_letter == ord("u") else _QOP_PARAM_INDEX
     elif length == 6:
-        slot = _CNONCE_PARAM_INDEX if first == ord("c") else _OPAQUE_PARAM_INDEX
+        slot = _CNONCE_PARAM_INDEX if first_letter == ord("c") else _OPAQUE_PARAM_INDEX
     elif length == 9:
-        slot = _ALGORITHM_PARAM_INDEX if first == ord("a") else _USERNAME_STAR_PARAM_INDEX
+        slot = _ALGORITHM_PARAM_INDEX if first_letter == ord("a") else _USERNAME_STAR_PARAM_INDEX
     elif length == 2:
         slot = _NC_PARAM_INDEX
     return slot if slot >= 0 and equals_ignore_case(data, start, end, _PARAM_NAMES[slot]) else -1

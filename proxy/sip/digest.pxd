@@ -28,5 +28,5 @@ cdef class DigestVerifier:
     cpdef bint is_response_correct(
         self, Credentials credentials, bytes method, bytes body, bytes ha1
     ) except *
-    @cython.locals(text=bytes, known=dict, a2=bytes)
+    @cython.locals(text=bytes, cache=dict, a2=bytes)
     cdef bytes _compute_ha2(self, Credentials credentials, int hash_index, bytes method, bytes body)

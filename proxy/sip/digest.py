@@ -84,11 +84,13 @@ class DigestVerifier:
     ) -> bytes:
         """Compute the digest response expected from a client with this HA1 (RFC 7616 §3.4.1)."""
         kind = _HASH_BY_ALGORITHM[credentials.algorithm]
-        hashed = _HASH_FUNCTIONS[kind]
+        hash_function = _HASH_FUNCTIONS[kind]
         if credentials.algorithm in _SESS_ALGORITHMS:
             self.secret_hash_count += 1
             ha1 = (
-                hashed(b":".join((ha1, credentials.nonce, credentials.cnonce))).hexdigest().encode()
+                hash_function(b":".join((ha1, credentials.nonce, credentials.cnonce)))
+                .hexdigest()
+                .encode()
             )
         a2 = self._compute_ha2(credentials, kind, method, body)
         if credentials.qop:
@@ -105,7 +107,7 @@ class DigestVerifier:
         else:
             text = b":".join((ha1, credentials.nonce, a2))
         self.secret_hash_count += 1
-        return hashed(text).hexdigest().encode()
+        return hash_function(text).hexdigest().encode()
 
     def is_response_correct(
         self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes
@@ -123,12 +125,12 @@ class DigestVerifier:
         if credentials.qop == _QOP_AUTH_INT:
             text += b":" + _HASH_FUNCTIONS[hash_index](body).hexdigest().encode()
             return _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
-        known = self._ha2_caches[hash_index]
-        a2 = known.get(text)
+        cache = self._ha2_caches[hash_index]
+        a2 = cache.get(text)
         if a2 is None:
             a2 = _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
             if len(text) <= _MAX_HA2_CACHE_KEY_BYTES:
-                if len(known) >= _HA2_CACHE_SIZE:
-                    known.clear()
-                known[text] = a2
+                if len(cache) >= _HA2_CACHE_SIZE:
+                    cache.clear()
+                cache[text] = a2
         return a2

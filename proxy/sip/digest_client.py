@@ -87,51 +87,56 @@ class DigestClient:
         )
 
     def _strongest_challenge(self, challenges: Iterable[bytes]) -> DigestChallenge | None:
-        known: dict[int, DigestChallenge] = {}
+        by_algorithm: dict[int, DigestChallenge] = {}
         stored = _HA1_PASSWORD_PATTERN.fullmatch(self.password)
         for value in challenges:
             params = parse_challenge(value)
-            number = _ALGORITHM_IDS.get(params.get(b"algorithm", b"MD5").lower(), 0)
+            algorithm = _ALGORITHM_IDS.get(params.get(b"algorithm", b"MD5").lower(), 0)
             qop = _choose_qop(params)
-            if not number or qop is None or b"nonce" not in params:
+            if not algorithm or qop is None or b"nonce" not in params:
                 continue
-            if stored is None or len(stored[1]) == RESPONSE_HEX_LENGTHS[number]:
-                known.setdefault(number, DigestChallenge(number, qop, params))
+            if stored is None or len(stored[1]) == RESPONSE_HEX_LENGTHS[algorithm]:
+                by_algorithm.setdefault(algorithm, DigestChallenge(algorithm, qop, params))
         return next(
-            (known[number] for number in ALGORITHMS_STRONGEST_FIRST if number in known), None
+            (
+                by_algorithm[algorithm]
+                for algorithm in ALGORITHMS_STRONGEST_FIRST
+                if algorithm in by_algorithm
+            ),
+            None,
         )
 
     def _build_credentials(
         self, challenge: DigestChallenge, method: bytes, uri: bytes, cnonce: bytes, body: bytes
     ) -> bytes:
-        number, qop, params = challenge
-        kind = HASH_BY_ALGORITHM[number]
+        algorithm, qop, params = challenge
+        kind = HASH_BY_ALGORITHM[algorithm]
         realm, nonce = params.get(b"realm", b""), params[b"nonce"]
-        uses = self._nonce_counts[nonce] = self._nonce_counts.get(nonce, 0) + 1
-        count = b"%08x" % uses
+        nonce_count = self._nonce_counts[nonce] = self._nonce_counts.get(nonce, 0) + 1
+        count = b"%08x" % nonce_count
         stored = _HA1_PASSWORD_PATTERN.fullmatch(self.password)
         if stored is None:
-            secret = compute_ha1(kind, self.username, realm, self.password)
+            ha1 = compute_ha1(kind, self.username, realm, self.password)
         else:
-            secret = stored[1].lower()
-        if number in _SESS_ALGORITHMS:
-            secret = _hex_digest(kind, b":".join((secret, nonce, cnonce)))
+            ha1 = stored[1].lower()
+        if algorithm in _SESS_ALGORITHMS:
+            ha1 = _hex_digest(kind, b":".join((ha1, nonce, cnonce)))
         target = method + b":" + uri
         if qop == b"auth-int":
             target += b":" + _hex_digest(kind, body)
         middle = (nonce, count, cnonce, qop) if qop else (nonce,)
-        response = _hex_digest(kind, b":".join((secret, *middle, _hex_digest(kind, target))))
+        response = _hex_digest(kind, b":".join((ha1, *middle, _hex_digest(kind, target))))
         parts = [
             b"username=" + quote_string(self.username),
             b"realm=" + quote_string(realm),
             b"nonce=" + quote_string(nonce),
             b"uri=" + quote_string(uri),
             b'response="%b"' % response,
-            b"algorithm=" + DIGEST_NAMES[number],
+            b"algorithm=" + DIGEST_NAMES[algorithm],
         ]
         if b"opaque" in params:
             parts.append(b"opaque=" + quote_string(params[b"opaque"]))
-        if qop or number in _SESS_ALGORITHMS:
+        if qop or algorithm in _SESS_ALGORITHMS:
             parts.append(b'cnonce="%b"' % cnonce)
         if qop:
             parts.append(b"qop=%b, nc=%b" % (qop, count))

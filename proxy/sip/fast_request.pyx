@@ -17,31 +17,31 @@ cdef int MAX_FORWARDS = header_ids.MAX_FORWARDS
 cdef int ROUTE = header_ids.ROUTE
 
 
-cdef struct Change:
+cdef struct Edit:
     int start
     int end
     const char *text
     Py_ssize_t size
 
 
-cdef inline void change(Change *all, int *count, int start, int end, const char *text,
+cdef inline void add_edit(Edit *edits, int *count, int start, int end, const char *text,
                         Py_ssize_t size) noexcept:
     """Insert an edit into the array, keeping it sorted by offset."""
-    cdef int at = count[0]
-    while at > 0 and all[at - 1].start > start:
-        all[at] = all[at - 1]
-        at -= 1
-    all[at].start = start
-    all[at].end = end
-    all[at].text = text
-    all[at].size = size
+    cdef int i = count[0]
+    while i > 0 and edits[i - 1].start > start:
+        edits[i] = edits[i - 1]
+        i -= 1
+    edits[i].start = start
+    edits[i].end = end
+    edits[i].text = text
+    edits[i].size = size
     count[0] += 1
 
 
-cdef inline char *put(char *room, const char *text, Py_ssize_t size) noexcept:
-    """Copy `size` bytes to `room` and return the position after them."""
-    memcpy(room, text, size)
-    return room + size
+cdef inline char *append_bytes(char *out, const char *text, Py_ssize_t size) noexcept:
+    """Copy `size` bytes to `out` and return the position after them."""
+    memcpy(out, text, size)
+    return out + size
 
 
 cdef bytes fast_forwarded_request(
@@ -50,27 +50,27 @@ cdef bytes fast_forwarded_request(
 ):
     """Build the same request as `build_forwarded_request`, or return None if that must be used."""
     cdef const char *p = PyBytes_AS_STRING(request.data)
-    cdef Change changes[3]
+    cdef Edit edits[3]
     cdef char digits[3]
-    cdef char *room
+    cdef char *out
     cdef int count = 0
     cdef int index = request._first_line_by_header_id[MAX_FORWARDS] - 1
-    cdef int at = 0
-    cdef int verb = <int>len(request.method) + 1
+    cdef int i = 0
+    cdef int method_size = <int>len(request.method) + 1
     cdef Py_ssize_t size
-    cdef bytes made
+    cdef bytes result
     if index < 0 or not 0 <= max_forwards <= 255:
         return None
-    change(changes, &count, request.via_offsets[14], request.via_offsets[13],
+    add_edit(edits, &count, request.via_offsets[14], request.via_offsets[13],
            PyBytes_AS_STRING(top_via), PyBytes_GET_SIZE(top_via))
     if max_forwards >= 100:
-        digits[at] = <char>(48 + max_forwards // 100)
-        at += 1
+        digits[i] = <char>(48 + max_forwards // 100)
+        i += 1
     if max_forwards >= 10:
-        digits[at] = <char>(48 + max_forwards // 10 % 10)
-        at += 1
-    digits[at] = <char>(48 + max_forwards % 10)
-    change(changes, &count, request.value_start[index], request.value_end[index], digits, at + 1)
+        digits[i] = <char>(48 + max_forwards // 10 % 10)
+        i += 1
+    digits[i] = <char>(48 + max_forwards % 10)
+    add_edit(edits, &count, request.value_start[index], request.value_end[index], digits, i + 1)
     if drop_routes:
         index = request._first_line_by_header_id[ROUTE] - 1
         if (
@@ -81,25 +81,25 @@ cdef bytes fast_forwarded_request(
                       request.value_end[index] - request.value_start[index]) != NULL
         ):
             return None
-        change(changes, &count, request.name_start[index], request.name_start[index + 1], NULL, 0)
-    size = verb + PyBytes_GET_SIZE(request_uri) + 10 + PyBytes_GET_SIZE(via)
+        add_edit(edits, &count, request.name_start[index], request.name_start[index + 1], NULL, 0)
+    size = method_size + PyBytes_GET_SIZE(request_uri) + 10 + PyBytes_GET_SIZE(via)
     size += PyBytes_GET_SIZE(branch) + 2 + PyBytes_GET_SIZE(insert)
     size += request.body_end - request.first_line_end
-    for at in range(count):
-        size += changes[at].size - (changes[at].end - changes[at].start)
-    made = PyBytes_FromStringAndSize(NULL, size)
-    room = put(PyBytes_AS_STRING(made), p + request.start, verb)
-    room = put(room, PyBytes_AS_STRING(request_uri), PyBytes_GET_SIZE(request_uri))
-    room = put(room, b" SIP/2.0\r\n", 10)
-    room = put(room, PyBytes_AS_STRING(via), PyBytes_GET_SIZE(via))
-    room = put(room, PyBytes_AS_STRING(branch), PyBytes_GET_SIZE(branch))
-    room = put(room, b"\r\n", 2)
-    room = put(room, PyBytes_AS_STRING(insert), PyBytes_GET_SIZE(insert))
+    for i in range(count):
+        size += edits[i].size - (edits[i].end - edits[i].start)
+    result = PyBytes_FromStringAndSize(NULL, size)
+    out = append_bytes(PyBytes_AS_STRING(result), p + request.start, method_size)
+    out = append_bytes(out, PyBytes_AS_STRING(request_uri), PyBytes_GET_SIZE(request_uri))
+    out = append_bytes(out, b" SIP/2.0\r\n", 10)
+    out = append_bytes(out, PyBytes_AS_STRING(via), PyBytes_GET_SIZE(via))
+    out = append_bytes(out, PyBytes_AS_STRING(branch), PyBytes_GET_SIZE(branch))
+    out = append_bytes(out, b"\r\n", 2)
+    out = append_bytes(out, PyBytes_AS_STRING(insert), PyBytes_GET_SIZE(insert))
     index = request.first_line_end
-    for at in range(count):
-        room = put(room, p + index, changes[at].start - index)
-        if changes[at].size:
-            room = put(room, changes[at].text, changes[at].size)
-        index = changes[at].end
-    put(room, p + index, request.body_end - index)
-    return made
+    for i in range(count):
+        out = append_bytes(out, p + index, edits[i].start - index)
+        if edits[i].size:
+            out = append_bytes(out, edits[i].text, edits[i].size)
+        index = edits[i].end
+    append_bytes(out, p + index, request.body_end - index)
+    return result

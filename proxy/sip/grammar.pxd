@@ -47,14 +47,14 @@ cdef extern from "proxy/sip/spans.h":
     int span_param(Bytes p, int i, int end, Bytes members) noexcept
     int span_host(Bytes p, int i, int end, Bytes members) noexcept
     int name_length(Bytes p, int i, int end) noexcept
-    bint same_letters(
-        Bytes p, int i, int length, int end, Bytes text, Bytes cases, int at
+    bint matches_lowercase(
+        Bytes p, int i, int length, int end, Bytes text, Bytes case_bits, int at
     ) noexcept
 
 cdef inline int find_byte(Bytes p, int start, int end, int byte) noexcept:
     """Return the index of a byte in p[start:end], or -1."""
-    cdef Bytes found = <Bytes>memchr(p + start, byte, end - start)
-    return -1 if found == NULL else <int>(found - p)
+    cdef Bytes match = <Bytes>memchr(p + start, byte, end - start)
+    return -1 if match == NULL else <int>(match - p)
 
 cdef inline bint slice_equals(Bytes p, Py_ssize_t start, Py_ssize_t end, bytes text) noexcept:
     """Return True if p[start:end] equals `text`."""
@@ -69,13 +69,13 @@ cdef inline int find_text(bytes text, bytes part) noexcept:
     cdef Bytes p = text
     cdef Bytes q = part
     cdef int size = <int>len(part)
-    cdef int at = 0
-    cdef int last = <int>len(text) - size
-    while at <= last:
-        at = find_byte(p, at, last + 1, q[0])
-        if at < 0 or memcmp(p + at, q, size) == 0:
-            return at
-        at += 1
+    cdef int offset = 0
+    cdef int last_start = <int>len(text) - size
+    while offset <= last_start:
+        offset = find_byte(p, offset, last_start + 1, q[0])
+        if offset < 0 or memcmp(p + offset, q, size) == 0:
+            return offset
+        offset += 1
     return -1
 
 cdef inline bint contains_text(bytes text, bytes part) noexcept:
@@ -94,30 +94,32 @@ cdef inline unsigned long long packed_name_at(Bytes p, int start, int end, int l
     Return 0 if it is longer than eight characters.
     """
     cdef unsigned long long name = 0
-    cdef int at = end
-    cdef int other = 64 - 8 * (end - start)
-    if not 0 <= other < 64:
+    cdef int offset = end
+    cdef int unused_bits = 64 - 8 * (end - start)
+    if not 0 <= unused_bits < 64:
         return 0
     if start + 8 <= limit:
-        return (word_at(p, start) | _LOWERCASE_BITS) << other >> other
-    while at > start:
-        at -= 1
-        name = name << 8 | p[at] | 32
+        return (word_at(p, start) | _LOWERCASE_BITS) << unused_bits >> unused_bits
+    while offset > start:
+        offset -= 1
+        name = name << 8 | p[offset] | 32
     return name
 
 cdef inline int header_id_at(Bytes p, int start, int end, int limit) noexcept:
     """Return the ID of the header name p[start:end], or 0; `limit` is the end of the message."""
     cdef int length = end - start
-    cdef int number
+    cdef int header_id
     if length == 1:
         return HEADER_ID_BY_COMPACT_NAME[p[start]]
-    number = HEADER_ID_BY_HASH[(length * 2 + (p[start] | 32) * 43 + (p[end - 1] | 32) * 62) & 255]
-    if number == 0 or HEADER_NAME_LENGTHS[number] != length:
+    header_id = HEADER_ID_BY_HASH[
+        (length * 2 + (p[start] | 32) * 43 + (p[end - 1] | 32) * 62) & 255
+    ]
+    if header_id == 0 or HEADER_NAME_LENGTHS[header_id] != length:
         return 0
-    if same_letters(
-        p, start, length, limit, HEADER_NAME_TEXTS, HEADER_NAME_LOWERCASE_BITS, number * 32
+    if matches_lowercase(
+        p, start, length, limit, HEADER_NAME_TEXTS, HEADER_NAME_LOWERCASE_BITS, header_id * 32
     ):
-        return number
+        return header_id
     return 0
 
 cdef inline int skip_lws(Bytes p, int i, int end) noexcept:
@@ -136,13 +138,13 @@ cdef long long scan_number(Bytes data, int start, int end, long long limit) noex
 cdef int skip_quoted(Bytes data, int pos, int end) except -1
 @cython.locals(start=int, quoted=bint)
 cdef int scan_param(Bytes data, int pos, int end, int *offsets) except -1
-@cython.locals(index=int, other=Bytes)
+@cython.locals(index=int, name_bytes=Bytes)
 cdef bint equals_ignore_case(Bytes data, int start, int end, bytes name) noexcept
-@cython.locals(i=int, octet=int, first=int, value=int)
+@cython.locals(i=int, octet=int, part_start=int, value=int)
 cdef bint _is_valid_ipv4(Bytes data, int start, int end) noexcept
-@cython.locals(i=int, groups=int, first=int, compressed=bint)
+@cython.locals(i=int, groups=int, group_start=int, compressed=bint)
 cdef bint _is_valid_ipv6(Bytes data, int start, int end) noexcept
-@cython.locals(first=int)
+@cython.locals(start=int)
 cdef int scan_host(Bytes data, int pos, int end) except -1
 cdef int parse_port(Bytes data, int start, int end) except -1
 @cython.locals(i=int)

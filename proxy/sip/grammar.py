@@ -73,17 +73,22 @@ _HEADER_NAME_SLOT_BYTES = 32
 
 def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
     slots, compact, lengths = bytearray(256), bytearray(256), bytearray(64)
-    texts, cases = bytearray(64 * _HEADER_NAME_SLOT_BYTES), bytearray(64 * _HEADER_NAME_SLOT_BYTES)
+    texts, case_masks = (
+        bytearray(64 * _HEADER_NAME_SLOT_BYTES),
+        bytearray(64 * _HEADER_NAME_SLOT_BYTES),
+    )
     for number, name in HEADER_NAMES.items():
         lower = name.lower()
         slots[(len(lower) * 2 + lower[0] * 43 + lower[-1] * 62) & 255] = number
         lengths[number] = len(lower)
         offset = number * _HEADER_NAME_SLOT_BYTES
         texts[offset : offset + len(lower)] = lower
-        cases[offset : offset + len(lower)] = bytes(32 if letter > 64 else 0 for letter in lower)
+        case_masks[offset : offset + len(lower)] = bytes(
+            32 if letter > 64 else 0 for letter in lower
+        )
     for letter, number in ID_BY_COMPACT_NAME.items():
         compact[letter[0]] = compact[letter.upper()[0]] = number
-    return bytes(slots), bytes(lengths), bytes(texts), bytes(cases), bytes(compact)
+    return bytes(slots), bytes(lengths), bytes(texts), bytes(case_masks), bytes(compact)
 
 
 (
@@ -225,9 +230,9 @@ def equals_ignore_case(data: bytes, start: int, end: int, name: bytes) -> bool:
     """Return True if `data[start:end]` equals the lower-case `name`, ignoring case."""
     if end - start != len(name):
         return False
-    other = name
+    name_bytes = name
     index = 0
-    while start + index < end and TO_LOWERCASE[data[start + index]] == other[index]:
+    while start + index < end and TO_LOWERCASE[data[start + index]] == name_bytes[index]:
         index += 1
     return start + index == end
 
@@ -243,12 +248,12 @@ def _is_valid_ipv4(data: bytes, start: int, end: int) -> bool:
             if i >= end or data[i] != ord("."):
                 return False
             i += 1
-        first = i
+        part_start = i
         value = 0
-        while i < end and i - first < 3 and DIGIT_CHARS[data[i]]:
+        while i < end and i - part_start < 3 and DIGIT_CHARS[data[i]]:
             value = value * 10 + (data[i] - 48)
             i += 1
-        if i == first or value > 255 or (data[first] == ord("0") and i - first > 1):
+        if i == part_start or value > 255 or (data[part_start] == ord("0") and i - part_start > 1):
             return False
     return i == end
 
@@ -268,12 +273,14 @@ def _is_valid_ipv6(data: bytes, start: int, end: int) -> bool:
     while i < end:
         if compressed and data[i] == ord(":") and data[i - 1] == ord(":"):
             return groups < 6 and _is_valid_ipv4(data, i + 1, end)
-        first = i
+        group_start = i
         while i < end and HEX_CHARS[data[i]]:
             i += 1
         if i < end and data[i] == ord("."):
-            return _is_valid_ipv4(data, first, end) and (groups < 6 if compressed else groups == 6)
-        if i == first or i - first > 4:
+            return _is_valid_ipv4(data, group_start, end) and (
+                groups < 6 if compressed else groups == 6
+            )
+        if i == group_start or i - group_start > 4:
             return False
         groups += 1
         if i == end:
@@ -291,15 +298,15 @@ def _is_valid_ipv6(data: bytes, start: int, end: int) -> bool:
 
 def scan_host(data: bytes, pos: int, end: int) -> int:
     """Return the index after a host name, IPv4 address or [IPv6 address] (RFC 3261 §25.1)."""
-    first = pos
+    start = pos
     if pos < end and data[pos] == ord("["):
         while pos < end and data[pos] != ord("]"):
             pos += 1
-        if pos == end or not _is_valid_ipv6(data, first + 1, pos):
+        if pos == end or not _is_valid_ipv6(data, start + 1, pos):
             raise BadMessage("A bad IPv6 address")
         return pos + 1
     pos = span_host(data, pos, end, HOST_CHARS)
-    if pos == first:
+    if pos == start:
         raise BadMessage("A host is missing")
     return pos
 

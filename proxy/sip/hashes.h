@@ -1,7 +1,7 @@
 /* MD5 (RFC 1321) and SHA-256 (FIPS 180-4) of one short text, as hexadecimal digits.
 
-   hashlib makes an OpenSSL context and three objects for each hash, which costs four times the
-   hash itself for the few dozen bytes of a digest response. */
+   hashlib creates an OpenSSL context and three objects per hash. For the few dozen bytes of a
+   digest response, that costs four times as much as the hash itself. */
 #ifndef HASHES_H
 #define HASHES_H
 #include <stdint.h>
@@ -11,8 +11,8 @@
 #include <immintrin.h>
 #endif
 
-static inline uint32_t turned_left(uint32_t x, int by) { return x << by | x >> (32 - by); }
-static inline uint32_t turned_right(uint32_t x, int by) { return x >> by | x << (32 - by); }
+static inline uint32_t rotate_left(uint32_t x, int shift) { return x << shift | x >> (32 - shift); }
+static inline uint32_t rotate_right(uint32_t x, int shift) { return x >> shift | x << (32 - shift); }
 
 static void md5_block(uint32_t *h, const unsigned char *p)
 {
@@ -29,31 +29,31 @@ static void md5_block(uint32_t *h, const unsigned char *p)
     int i;
     memcpy(m, p, 64);
 /* The term that depends on the previous step is added last, so that the others overlap with it. */
-#define STEP(a, b, mixed, word, by) \
+#define STEP(a, b, mixed, word, shift) \
     a += sines[i] + m[(word) & 15]; \
     a += mixed; \
-    a = b + turned_left(a, by), i++
-#define FOUR(mix, word, s0, s1, s2, s3) \
+    a = b + rotate_left(a, shift), i++
+#define FOUR_STEPS(mix, word, s0, s1, s2, s3) \
     STEP(a, b, mix(b, c, d), word, s0); STEP(d, a, mix(a, b, c), word, s1); \
     STEP(c, d, mix(d, a, b), word, s2); STEP(b, c, mix(c, d, a), word, s3)
 #define F(b, c, d) (d ^ (b & (c ^ d)))
 #define G(b, c, d) (c & ~d) + (b & d)
 #define H(b, c, d) (b ^ (c ^ d))
 #define I(b, c, d) (c ^ (b | ~d))
-    for (i = 0; i < 16;) { FOUR(F, i, 7, 12, 17, 22); }
-    while (i < 32) { FOUR(G, 5 * i + 1, 5, 9, 14, 20); }
-    while (i < 48) { FOUR(H, 3 * i + 5, 4, 11, 16, 23); }
-    while (i < 64) { FOUR(I, 7 * i, 6, 10, 15, 21); }
+    for (i = 0; i < 16;) { FOUR_STEPS(F, i, 7, 12, 17, 22); }
+    while (i < 32) { FOUR_STEPS(G, 5 * i + 1, 5, 9, 14, 20); }
+    while (i < 48) { FOUR_STEPS(H, 3 * i + 5, 4, 11, 16, 23); }
+    while (i < 64) { FOUR_STEPS(I, 7 * i, 6, 10, 15, 21); }
 #undef I
 #undef H
 #undef G
 #undef F
-#undef FOUR
+#undef FOUR_STEPS
 #undef STEP
     h[0] += a; h[1] += b; h[2] += c; h[3] += d;
 }
 
-static const uint32_t sha256_roots[64] = {
+static const uint32_t sha256_round_constants[64] = {
     0x428a2f98, 0x71374491, 0xb5c0fbcf, 0xe9b5dba5, 0x3956c25b, 0x59f111f1, 0x923f82a4, 0xab1c5ed5,
     0xd807aa98, 0x12835b01, 0x243185be, 0x550c7dc3, 0x72be5d74, 0x80deb1fe, 0x9bdc06a7, 0xc19bf174,
     0xe49b69c1, 0xefbe4786, 0x0fc19dc6, 0x240ca1cc, 0x2de92c6f, 0x4a7484aa, 0x5cb0a9dc, 0x76f988da,
@@ -65,62 +65,62 @@ static const uint32_t sha256_roots[64] = {
 
 #ifdef __x86_64__
 /* Return whether the CPU has SHA extensions. The result is cached, because CPUID traps in a VM. */
-static int hashes_itself(void)
+static int has_sha_extensions(void)
 {
-    static int answer = -1;
+    static int result = -1;
     unsigned int a, b = 0, c, d;
-    if (answer < 0)
-        answer = __get_cpuid_count(7, 0, &a, &b, &c, &d) && b >> 29 & 1;
-    return answer;
+    if (result < 0)
+        result = __get_cpuid_count(7, 0, &a, &b, &c, &d) && b >> 29 & 1;
+    return result;
 }
 
 __attribute__((target("sha,sse4.1")))
-static void sha256_block_by_processor(uint32_t *h, const unsigned char *p)
+static void sha256_block_sha_ni(uint32_t *h, const unsigned char *p)
 {
-    const __m128i swapped = _mm_set_epi64x(0x0c0d0e0f08090a0b, 0x0405060700010203);
+    const __m128i byte_swap_mask = _mm_set_epi64x(0x0c0d0e0f08090a0b, 0x0405060700010203);
     const __m128i abcd = _mm_shuffle_epi32(_mm_loadu_si128((const __m128i *)h), 0xb1);
     const __m128i efgh = _mm_shuffle_epi32(_mm_loadu_si128((const __m128i *)(h + 4)), 0x1b);
     const __m128i abef = _mm_alignr_epi8(abcd, efgh, 8), cdgh = _mm_blend_epi16(efgh, abcd, 0xf0);
-    __m128i one = abef, two = cdgh, w[4], sum;
+    __m128i state0 = abef, state1 = cdgh, w[4], sum;
     int i;
 #pragma GCC unroll 16
     for (i = 0; i < 16; i++) { /* four steps each */
-        __m128i *now = &w[i & 3], last = w[(i + 3) & 3];
+        __m128i *current = &w[i & 3], previous = w[(i + 3) & 3];
         if (i < 4)
-            *now = _mm_shuffle_epi8(_mm_loadu_si128((const __m128i *)p + i), swapped);
+            *current = _mm_shuffle_epi8(_mm_loadu_si128((const __m128i *)p + i), byte_swap_mask);
         else
-            *now = _mm_sha256msg2_epu32(_mm_add_epi32(_mm_sha256msg1_epu32(*now, w[(i + 1) & 3]),
-                                                      _mm_alignr_epi8(last, w[(i + 2) & 3], 4)), last);
-        sum = _mm_add_epi32(*now, _mm_loadu_si128((const __m128i *)sha256_roots + i));
-        two = _mm_sha256rnds2_epu32(two, one, sum);
-        one = _mm_sha256rnds2_epu32(one, two, _mm_shuffle_epi32(sum, 0x0e));
+            *current = _mm_sha256msg2_epu32(_mm_add_epi32(_mm_sha256msg1_epu32(*current, w[(i + 1) & 3]),
+                                                      _mm_alignr_epi8(previous, w[(i + 2) & 3], 4)), previous);
+        sum = _mm_add_epi32(*current, _mm_loadu_si128((const __m128i *)sha256_round_constants + i));
+        state1 = _mm_sha256rnds2_epu32(state1, state0, sum);
+        state0 = _mm_sha256rnds2_epu32(state0, state1, _mm_shuffle_epi32(sum, 0x0e));
     }
-    one = _mm_shuffle_epi32(_mm_add_epi32(one, abef), 0x1b);
-    two = _mm_shuffle_epi32(_mm_add_epi32(two, cdgh), 0xb1);
-    _mm_storeu_si128((__m128i *)h, _mm_blend_epi16(one, two, 0xf0));
-    _mm_storeu_si128((__m128i *)(h + 4), _mm_alignr_epi8(two, one, 8));
+    state0 = _mm_shuffle_epi32(_mm_add_epi32(state0, abef), 0x1b);
+    state1 = _mm_shuffle_epi32(_mm_add_epi32(state1, cdgh), 0xb1);
+    _mm_storeu_si128((__m128i *)h, _mm_blend_epi16(state0, state1, 0xf0));
+    _mm_storeu_si128((__m128i *)(h + 4), _mm_alignr_epi8(state1, state0, 8));
 }
 #endif
 
 static void sha256_block(uint32_t *h, const unsigned char *p)
 {
-    uint32_t a = h[0], b = h[1], c = h[2], d = h[3], e = h[4], f = h[5], g = h[6], k = h[7], w[64], one, two;
+    uint32_t a = h[0], b = h[1], c = h[2], d = h[3], e = h[4], f = h[5], g = h[6], k = h[7], w[64], s0, s1;
     int i;
     for (i = 0; i < 16; i++) {
         memcpy(&w[i], p + 4 * i, 4);
         w[i] = __builtin_bswap32(w[i]);
     }
     for (; i < 64; i++) {
-        one = turned_right(w[i - 15], 7) ^ turned_right(w[i - 15], 18) ^ w[i - 15] >> 3;
-        two = turned_right(w[i - 2], 17) ^ turned_right(w[i - 2], 19) ^ w[i - 2] >> 10;
-        w[i] = w[i - 16] + one + w[i - 7] + two;
+        s0 = rotate_right(w[i - 15], 7) ^ rotate_right(w[i - 15], 18) ^ w[i - 15] >> 3;
+        s1 = rotate_right(w[i - 2], 17) ^ rotate_right(w[i - 2], 19) ^ w[i - 2] >> 10;
+        w[i] = w[i - 16] + s0 + w[i - 7] + s1;
     }
 /* Each round rotates the names of the eight state words instead of moving their values. */
 #define STEP(a, b, c, d, e, f, g, k) \
-    k += (turned_right(e, 6) ^ turned_right(e, 11) ^ turned_right(e, 25)) \
-       + (g ^ (e & (f ^ g))) + sha256_roots[i] + w[i]; \
+    k += (rotate_right(e, 6) ^ rotate_right(e, 11) ^ rotate_right(e, 25)) \
+       + (g ^ (e & (f ^ g))) + sha256_round_constants[i] + w[i]; \
     d += k; \
-    k += (turned_right(a, 2) ^ turned_right(a, 13) ^ turned_right(a, 22)) + ((a & b) | (c & (a | b))); \
+    k += (rotate_right(a, 2) ^ rotate_right(a, 13) ^ rotate_right(a, 22)) + ((a & b) | (c & (a | b))); \
     i++
     for (i = 0; i < 64;) {
         STEP(a, b, c, d, e, f, g, k); STEP(k, a, b, c, d, e, f, g);
@@ -151,28 +151,28 @@ static void put_hex(const unsigned char *raw, int size, unsigned char *out)
 static int hash_hex(int sha256, const unsigned char *p, int size, unsigned char *out)
 {
     uint32_t h[8] = {0x67452301, 0xefcdab89, 0x98badcfe, 0x10325476};
-    static const uint32_t start[8] = {0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a,
+    static const uint32_t sha256_initial[8] = {0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a,
                                       0x510e527f, 0x9b05688c, 0x1f83d9ab, 0x5be0cd19};
-    void (*block)(uint32_t *, const unsigned char *) = sha256 ? sha256_block : md5_block;
-    unsigned char last[128] = {0};
+    void (*compress)(uint32_t *, const unsigned char *) = sha256 ? sha256_block : md5_block;
+    unsigned char tail[128] = {0};
     int rest = size & 63, padded = rest < 56 ? 64 : 128, i;
     uint64_t bits = (uint64_t)size << 3;
     if (sha256) {
 #ifdef __x86_64__
-        if (hashes_itself())
-            block = sha256_block_by_processor;
+        if (has_sha_extensions())
+            compress = sha256_block_sha_ni;
 #endif
-        memcpy(h, start, sizeof h);
+        memcpy(h, sha256_initial, sizeof h);
         bits = __builtin_bswap64(bits);
     }
     for (i = 0; i + 64 <= size; i += 64)
-        block(h, p + i);
-    memcpy(last, p + i, rest);
-    last[rest] = 0x80;
-    memcpy(last + padded - 8, &bits, 8);
-    block(h, last);
+        compress(h, p + i);
+    memcpy(tail, p + i, rest);
+    tail[rest] = 0x80;
+    memcpy(tail + padded - 8, &bits, 8);
+    compress(h, tail);
     if (padded == 128)
-        block(h, last + 64);
+        compress(h, tail + 64);
     if (sha256)
         for (i = 0; i < 8; i++)
             h[i] = __builtin_bswap32(h[i]);

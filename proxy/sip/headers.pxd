@@ -76,7 +76,7 @@ cpdef NameAddr parse_name_addr(bytes value)
 )
 cpdef list parse_routes(list values)
 @cython.locals(
-    p=Bytes, offsets="int[24]", value=bytes, contact_values=list, star=bint, i=int, end=int
+    p=Bytes, offsets="int[24]", value=bytes, contact_values=list, has_wildcard=bint, i=int, end=int
 )
 cpdef list parse_contacts(list values)
 @cython.locals(p=Bytes, offsets="int[24]")
@@ -86,9 +86,9 @@ cdef ContactValue _wildcard_contact()
 @cython.locals(contact_value=ContactValue)
 cdef ContactValue _contact_from_offsets(bytes data, Bytes buffer, int *offsets)
 cdef long long _parse_quoted_number(Bytes data, int start, int end, long long limit) noexcept
-@cython.locals(whole=bytes, part=bytes, q=int)
+@cython.locals(integer=bytes, fraction=bytes, q=int)
 cdef int _parse_q_value(bytes text) except -2
 @cython.locals(p=Bytes, number="long long")
 cpdef long long parse_expires(bytes value) except -1
-@cython.locals(p=Bytes, end=int, start=int, i=int, in_brackets=bint, found=list)
+@cython.locals(p=Bytes, end=int, start=int, i=int, in_brackets=bint, values=list)
 cpdef list split_commas(bytes value)

@@ -240,14 +240,14 @@ def rewrite_name_addr(addr: NameAddr, display: bytes | None, uri: bytes | None) 
 
     None keeps the existing part, and a `display` of b"" removes the display name.
     """
-    shown = (
+    display_name = (
         addr._raw_display_name.strip()
         if display is None
         else quote_string(display)
         if display
         else b""
     )
-    value = shown + b" " if shown else b""
+    value = display_name + b" " if display_name else b""
     value += b"<" + (addr.uri if uri is None else uri) + b">"
     return value + b";" + addr.params if addr.params else value
 
@@ -318,7 +318,7 @@ def parse_routes(values: list[bytes]) -> list[NameAddr]:
 def parse_contacts(values: list[bytes]) -> list[ContactValue]:
     """Parse all values of Contact lines, in order; `*` must be alone (RFC 3261 §10.2.2)."""
     contact_values: list[ContactValue] = []
-    star = False
+    has_wildcard = False
     for value in values:
         p = value
         if not cython.compiled:
@@ -329,14 +329,14 @@ def parse_contacts(values: list[bytes]) -> list[ContactValue]:
         while i <= end:
             i = skip_lws(p, i, end)
             if i < end and p[i] == ord("*") and skip_lws(p, i + 1, end) == end:
-                star = True
+                has_wildcard = True
                 contact_values.append(_wildcard_contact())
                 break
             i = scan_name_addr(p, i, end, offsets) + 1
             if len(contact_values) == _MAX_CONTACTS:
                 raise BadMessage("Contact: too many")
             contact_values.append(_contact_from_offsets(value, p, offsets))
-    if star and len(contact_values) > 1:
+    if has_wildcard and len(contact_values) > 1:
         raise BadMessage("Contact: * is not alone")
     return contact_values
 
@@ -401,10 +401,10 @@ def _parse_quoted_number(data: bytes, start: int, end: int, limit: int) -> int:
 
 def _parse_q_value(text: bytes) -> int:
     """Parse a qvalue (§25.1) into thousandths, tolerating `.5` and `"0.5"`; -1 if invalid."""
-    whole, _, part = text.strip(b'"').partition(b".")
-    if not (whole + part).isdigit() or len(text) > 16:
+    integer, _, fraction = text.strip(b'"').partition(b".")
+    if not (integer + fraction).isdigit() or len(text) > 16:
         return -1
-    q = int(whole or b"0") * 1000 + int((part + b"000")[:3])
+    q = int(integer or b"0") * 1000 + int((fraction + b"000")[:3])
     return q if q <= 1000 else -1
 
 
@@ -419,7 +419,7 @@ def split_commas(value: bytes) -> list[bytes]:
     """Split a header line at commas outside quotes and <>, and strip each value."""
     p = value
     end = len(value)
-    found: list[bytes] = []
+    values: list[bytes] = []
     start = i = 0
     in_brackets = False
     if find_byte(p, 0, end, ord(",")) < 0 and find_byte(p, 0, end, ord('"')) < 0:
@@ -434,8 +434,8 @@ def split_commas(value: bytes) -> list[bytes]:
         elif p[i] == ord(">"):
             in_brackets = False
         elif p[i] == ord(",") and not in_brackets:
-            found.append(value[start:i].strip())
+            values.append(value[start:i].strip())
             start = i + 1
         i += 1
-    found.append(value[start:].strip())
-    return [part for part in found if part]
+    values.append(value[start:].strip())
+    return [part for part in values if part]

@@ -37,15 +37,15 @@ cdef int skip_version(Bytes data, int pos, int end) except -1
 cdef int skip_request_uri(Bytes data, int start, int end) except -1
 @cython.locals(i=int, status=int)
 cdef int skip_status_line(Bytes data, int start, int end) except -2
-@cython.locals(i=int, offset=int, after=int)
+@cython.locals(i=int, offset=int, at_sign=int)
 cdef int request_uri_end(Bytes data, int start, int end) except -1
-@cython.locals(length=int, number=int, offset=int)
+@cython.locals(length=int, method_index=int, offset=int)
 cdef str method_name(Bytes buffer, int start, int end, bytes data)
 @cython.locals(i=int)
 cdef int skip_header_name(Bytes data, int start, int end) except -2
 @cython.locals(offset=int)
 cdef int _check_irregular_name(Bytes data, int start, int pos, int end) except -2
-@cython.locals(byte="unsigned char", after="unsigned char")
+@cython.locals(byte="unsigned char", next_byte="unsigned char")
 cdef int skip_special_byte(Bytes data, int start, int pos, int end) except -2
 @cython.locals(offset=int)
 cdef int _skip_fold(Bytes data, int pos) except -1

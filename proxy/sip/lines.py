@@ -48,9 +48,9 @@ _METHODS = (
 
 def _build_method_tables() -> tuple[bytes, bytes]:
     slots, texts = bytearray(128), bytearray(16 * len(_METHODS))
-    for number, method in enumerate(_METHODS[1:], 1):
-        slots[(len(method) * 10 + ord(method[0])) & 127] = number
-        texts[number * 16 : number * 16 + len(method)] = method.encode()
+    for method_index, method in enumerate(_METHODS[1:], 1):
+        slots[(len(method) * 10 + ord(method[0])) & 127] = method_index
+        texts[method_index * 16 : method_index * 16 + len(method)] = method.encode()
     return bytes(slots), bytes(texts)
 
 
@@ -81,25 +81,25 @@ def normalize_message(data: bytes, start: int) -> bytes:
         raise BadMessage("The header fields do not end in a blank line")
     if end[0] != b"\r\n\r\n" and data.find(b"\r\n\r\n", start) >= 0:
         raise BadMessage("Ambiguous blank line")
-    first, *lines = _LINE_END_PATTERN.split(data[start : end.start()])
-    normalized = [first.rstrip(b" \t")]
+    start_line, *lines = _LINE_END_PATTERN.split(data[start : end.start()])
+    normalized = [start_line.rstrip(b" \t")]
     first_values: dict[int, bytes] = {}
     for line in lines:
         name, colon, value = line.partition(b":")
-        number = header_id(name.rstrip(b" \t"))
-        if number in SINGLE_VALUE_HEADERS:
+        line_id = header_id(name.rstrip(b" \t"))
+        if line_id in SINGLE_VALUE_HEADERS:
             value = value.strip()
-            if number in first_values:
-                if first_values[number] != value:
-                    raise BadMessage(f"Conflicting {HEADER_NAMES[number].decode('ascii')} headers")
+            if line_id in first_values:
+                if first_values[line_id] != value:
+                    raise BadMessage(f"Conflicting {HEADER_NAMES[line_id].decode('ascii')} headers")
                 continue
-            first_values[number] = value
+            first_values[line_id] = value
             value = b" " + value
         normalized.append(name.rstrip(b" \t") + colon + _BARE_LF_PATTERN.sub(b"\r\n", value))
-    plain = b"\r\n".join([*normalized, b"", data[end.end() :]])
-    if plain == data:
+    rebuilt = b"\r\n".join([*normalized, b"", data[end.end() :]])
+    if rebuilt == data:
         raise BadMessage("Malformed header line")
-    return plain
+    return rebuilt
 
 
 def skip_version(data: bytes, pos: int, end: int) -> int:
@@ -144,10 +144,10 @@ def request_uri_end(data: bytes, start: int, end: int) -> int:
         return end
     offset = find_byte(data, i, end, ord("?"))
     while offset >= 0:
-        after = find_byte(data, offset, end, ord("@"))
-        if after < 0:
+        at_sign = find_byte(data, offset, end, ord("@"))
+        if at_sign < 0:
             return offset
-        offset = find_byte(data, after, end, ord("?"))  # the previous "?" was in the user part
+        offset = find_byte(data, at_sign, end, ord("?"))  # the previous "?" was in the user part
     return end
 
 
@@ -177,15 +177,15 @@ def skip_status_line(data: bytes, start: int, end: int) -> int:
 def method_name(buffer: bytes, start: int, end: int, data: bytes) -> str:
     """Return the method in `buffer[start:end]`, as a shared string object if it is a known one."""
     length = end - start
-    number = METHOD_INDEX_BY_HASH[(length * 10 + buffer[start]) & 127]
-    offset = number * 16
+    method_index = METHOD_INDEX_BY_HASH[(length * 10 + buffer[start]) & 127]
+    offset = method_index * 16
     if (
-        number
+        method_index
         and length < 16
         and PACKED_METHOD_NAMES[offset + length] == 0
         and ranges_equal(buffer, start, PACKED_METHOD_NAMES, offset, length)
     ):
-        return _METHODS[number]
+        return _METHODS[method_index]
     return data[start:end].decode("ascii")
 
 
@@ -235,12 +235,12 @@ def skip_special_byte(data: bytes, start: int, pos: int, end: int) -> int:
         return -1
     if byte >= 0x80:
         # Overlong UTF-8 can hide ASCII characters from byte comparisons (RFC 3629 §10).
-        after = data[pos + 1]
-        if 0x80 <= after < 0xC0 and (
+        next_byte = data[pos + 1]
+        if 0x80 <= next_byte < 0xC0 and (
             byte == 0xC0
             or byte == 0xC1
-            or (byte == 0xE0 and after < 0xA0)
-            or (byte == 0xF0 and after < 0x90)
+            or (byte == 0xE0 and next_byte < 0xA0)
+            or (byte == 0xF0 and next_byte < 0x90)
         ):
             raise BadMessage("Overlong UTF-8")
     elif byte != 9:

@@ -101,11 +101,13 @@ cdef class Message:
     cpdef tuple header_line_offsets(self, int index)
     @cython.locals(index=int)
     cpdef header(self, int header_id)
-    @cython.locals(index=int, found=list)
+    @cython.locals(index=int, values=list)
     cpdef list headers(self, int header_id)
     cpdef list values(self, int header_id)
     cpdef list named(self, bytes name)
-    @cython.locals(index=int, start=int, end=int, own=bytes, known_id=int, found=list, matches=bint)
+    @cython.locals(
+        index=int, start=int, end=int, own=bytes, known_id=int, indexes=list, matches=bint
+    )
     cpdef list header_indexes_by_name(self, bytes name)
 
 
@@ -115,17 +117,17 @@ cpdef Message parse(bytes data)
 @cython.locals(i=int, uri_start=int)
 cdef int _read_request_line(Message message, Bytes data, int start, int end) except -2
 @cython.locals(
-    count=int, start=int, offset=int, number=int, value=int, length=int, previous=int,
-    seen="unsigned long long", bit="unsigned long long", is_crlf=bint,
+    count=int, start=int, offset=int, line_id=int, value=int, length=int, previous=int,
+    seen_mask="unsigned long long", bit="unsigned long long", is_crlf=bint,
 )
 cdef int _read_headers(Message message, Bytes data, int pos, int end) except -2
 @cython.locals(
-    start="unsigned short *", end="unsigned short *", index=int, offset=int, to=int
+    start="unsigned short *", end="unsigned short *", index=int, offset=int, to_index=int
 )
 cdef int _read_required_headers(Message message, Bytes data) except -1
-@cython.locals(index=int, out="int[24]", end=int, i=int, count=int)
+@cython.locals(index=int, offsets="int[24]", end=int, i=int, count=int)
 cdef int _read_vias(Message message, Bytes data) except -1
-@cython.locals(index=int, out="int[24]")
+@cython.locals(index=int, offsets="int[24]")
 cdef int _read_cseq(Message message, Bytes data) except -1
 @cython.locals(index=int, number="long long")
 cdef int _read_numeric_headers(Message message, Bytes data) except -1

@@ -154,12 +154,12 @@ class Message:
 
     def headers(self, header_id: int) -> list[bytes]:
         """Return the value of each line with this header ID."""
-        found = []
+        values = []
         index = self.first_header_index(header_id)
         while index >= 0:
-            found.append(self.value(index))
+            values.append(self.value(index))
             index = self._next_line_of_same_header[index] - 1
-        return found
+        return values
 
     def values(self, header_id: int) -> list[bytes]:
         """Return the values of all lines with this header ID, split at commas."""
@@ -172,10 +172,10 @@ class Message:
     def header_indexes_by_name(self, name: bytes) -> list[int]:
         """Return the index of each header line with this name, ignoring case."""
         known_id = header_id_at(name, 0, len(name), len(name)) if name else 0
-        found = []
+        indexes = []
         index = self._first_line_by_header_id[known_id] - 1 if known_id else -1
         while index >= 0:
-            found.append(index)
+            indexes.append(index)
             index = self._next_line_of_same_header[index] - 1
         for index in range(0 if known_id else self.header_count):  # unknown headers share ID 0
             start = self.name_start[index]
@@ -189,8 +189,8 @@ class Message:
             if TOKEN_CHARS[self.data[end - 1]] and equals_ignore_case(
                 self.data, start, end, name.lower()
             ):
-                found.append(index)
-        return found
+                indexes.append(index)
+        return indexes
 
     @property
     def body(self) -> bytes:
@@ -338,17 +338,17 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
 
     Return -1 if the message must first be rewritten by `normalize_message`.
     """
-    count, seen, bit = 0, 0, 1  # `bit` has 64 bits when compiled
+    count, seen_mask, bit = 0, 0, 1  # `bit` has 64 bits when compiled
     while data[pos] != ord("\r"):
         start = pos
         length = name_length(data, pos, end)
-        number = header_id_at(data, pos, pos + length, end) if length else 0
+        line_id = header_id_at(data, pos, pos + length, end) if length else 0
         pos += length
-        if number == 0:
+        if line_id == 0:
             pos = skip_header_name(data, start, end)
             if pos < 0:
                 return -1
-            number = header_id_at(data, start, pos, end)
+            line_id = header_id_at(data, start, pos, end)
         if count == _MAX_HEADER_LINES:
             raise BadMessage("Too many header lines")
         pos += 1
@@ -370,26 +370,26 @@ def _read_headers(message: Message, data: bytes, pos: int, end: int) -> int:
         while data[offset - 1] == 32 or data[offset - 1] == 9:
             offset -= 1
         pos += 2
-        message.header_id[count] = number
+        message.header_id[count] = line_id
         message.name_start[count] = start
         message.value_start[count] = value
         message.value_end[count] = max(offset, value)
         if pos - start > _MAX_HEADER_LINE_BYTES:
             raise BadMessage("A header line is too long")
         count += 1
-        if number:
-            if message._first_line_by_header_id[number]:
-                if (SINGLE_VALUE_HEADER_BITS >> number) & 1:
+        if line_id:
+            if message._first_line_by_header_id[line_id]:
+                if (SINGLE_VALUE_HEADER_BITS >> line_id) & 1:
                     return -1  # normalisation drops identical duplicates
-                previous = message._last_line_by_header_id[number] - 1
+                previous = message._last_line_by_header_id[line_id] - 1
                 message._next_line_of_same_header[previous] = count
             else:
-                message._first_line_by_header_id[number] = count
-                seen |= bit << number
-            message._last_line_by_header_id[number] = count
+                message._first_line_by_header_id[line_id] = count
+                seen_mask |= bit << line_id
+            message._last_line_by_header_id[line_id] = count
     message.header_count = count
     message.name_start[count] = pos  # a line ends where the next one starts
-    message._present_headers_mask = seen
+    message._present_headers_mask = seen_mask
     if data[pos + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
     return pos
@@ -407,14 +407,14 @@ def _read_required_headers(message: Message, data: bytes) -> int:
     check_call_id(data, start[index], end[index])
     _read_vias(message, data)
     offset = message._first_line_by_header_id[FROM] - 1
-    to = message._first_line_by_header_id[TO] - 1
+    to_index = message._first_line_by_header_id[TO] - 1
     scan_from_and_to(
         data,
         start[offset],
         end[offset],
         message.from_offsets,
-        start[to],
-        end[to],
+        start[to_index],
+        end[to_index],
         message.to_offsets,
     )
     message.from_tag = slice_bytes(message.data, message.from_offsets[6], message.from_offsets[7])
@@ -428,7 +428,7 @@ def _read_vias(message: Message, data: bytes) -> int:
     The offsets of the topmost Via's parts are stored in `Message.via_offsets`.
     """
     if not cython.compiled:
-        out = [0] * 24
+        offsets = [0] * 24
     index = message._first_line_by_header_id[VIA] - 1
     end = message.value_end[index]
     i = scan_via(data, message.value_start[index], end, message.via_offsets)
@@ -437,7 +437,7 @@ def _read_vias(message: Message, data: bytes) -> int:
     count = 1
     while True:
         while i < end:
-            i = scan_via(data, i + 1, end, out)
+            i = scan_via(data, i + 1, end, offsets)
             count += 1
         index = message._next_line_of_same_header[index] - 1
         if index < 0:
@@ -454,12 +454,12 @@ def _read_vias(message: Message, data: bytes) -> int:
 def _read_cseq(message: Message, data: bytes) -> int:
     index = message._first_line_by_header_id[CSEQ] - 1
     if not cython.compiled:
-        out = [0] * 24
-    scan_cseq(data, message.value_start[index], message.value_end[index], out)
-    message.cseq = out[0]
-    if out[2] - out[1] > _MAX_METHOD_BYTES:
+        offsets = [0] * 24
+    scan_cseq(data, message.value_start[index], message.value_end[index], offsets)
+    message.cseq = offsets[0]
+    if offsets[2] - offsets[1] > _MAX_METHOD_BYTES:
         raise BadMessage("CSeq: the method is too long")
-    message.cseq_method = method_name(data, out[1], out[2], message.data)
+    message.cseq_method = method_name(data, offsets[1], offsets[2], message.data)
     if not message.is_request:
         message.method = message.cseq_method
     elif message.method != message.cseq_method:  # §8.1.1.5

@@ -30,21 +30,21 @@ def _extract_headers(data: bytes, start: int) -> tuple[list[bytes], dict[int, by
     """Extract all Via values and the first From, To, Call-ID and CSeq from a bad request."""
     head = data[start:].partition(b"\r\n\r\n")[0]
     vias: list[bytes] = []
-    others: dict[int, bytes] = {}
+    headers: dict[int, bytes] = {}
     for line in LINE_FOLD_PATTERN.sub(b" ", head).split(b"\r\n"):
-        matched = _HEADER_LINE_PATTERN.fullmatch(line)
+        match = _HEADER_LINE_PATTERN.fullmatch(line)
         if (
-            matched is None
+            match is None
             or len(line) > _MAX_COPIED_HEADER_BYTES
             or _CONTROL_CHARACTER_PATTERN.search(line)
         ):
             continue
-        number = header_id(matched[1])
-        if number == VIA:
-            vias.append(matched[2].strip())
-        elif number in _HEADERS_COPIED_FROM_REQUEST and number not in others:
-            others[number] = matched[2].strip()
-    return vias, others
+        line_id = header_id(match[1])
+        if line_id == VIA:
+            vias.append(match[2].strip())
+        elif line_id in _HEADERS_COPIED_FROM_REQUEST and line_id not in headers:
+            headers[line_id] = match[2].strip()
+    return vias, headers
 
 
 def _top_via_for_response(value: bytes, source: Address | None) -> bytes:
@@ -53,11 +53,11 @@ def _top_via_for_response(value: bytes, source: Address | None) -> bytes:
     A Via that cannot be parsed is copied unchanged if it at least starts with a protocol and a
     host. Otherwise BadMessage is raised.
     """
-    first, *rest = split_commas(value)
+    top_via, *rest = split_commas(value)
     try:
-        via = parse_via(first)
+        via = parse_via(top_via)
     except BadMessage:
-        if _VIA_START_PATTERN.match(first):
+        if _VIA_START_PATTERN.match(top_via):
             return value
         raise
     if source is not None:
@@ -68,11 +68,11 @@ def _top_via_for_response(value: bytes, source: Address | None) -> bytes:
             if _PARAM_NAME_END_PATTERN.split(part.lower())[0] not in _SERVER_ADDED_VIA_PARAMS
         ]
         params = b"".join(b";" + part for part in kept_params)
-        symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
-        rport = b";rport" + source.via_rport_received_params if symmetric else b""
+        needs_received = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
+        rport = b";rport" + source.via_rport_received_params if needs_received else b""
         received = b"" if rport else b";received=" + source.host
-        first = b"SIP/2.0/%b %b%b%b%b" % (via.transport, via.hostport, params, rport, received)
-    return b", ".join([first, *rest])
+        top_via = b"SIP/2.0/%b %b%b%b%b" % (via.transport, via.hostport, params, rport, received)
+    return b", ".join([top_via, *rest])
 
 
 def build_parse_error_response(
@@ -84,10 +84,10 @@ def build_parse_error_response(
     Via. The response is larger than the request by at most the length of the reason phrase and the
     Via `received` parameter.
     """
-    matched = _REQUEST_LINE_PATTERN.match(data)
-    if matched is None or matched[1] == b"ACK":  # an ACK never gets a response (RFC 3261 §17.2.1)
+    match = _REQUEST_LINE_PATTERN.match(data)
+    if match is None or match[1] == b"ACK":  # an ACK never gets a response (RFC 3261 §17.2.1)
         return None
-    vias, others = _extract_headers(data, matched.end())
+    vias, headers = _extract_headers(data, match.end())
     try:
         if not vias:
             return None
@@ -97,9 +97,9 @@ def build_parse_error_response(
     lines = [b"SIP/2.0 %d %b" % (error.status, error.reason.encode("ascii", "replace"))]
     lines += [b"Via: " + value for value in vias]
     lines += [
-        name + b": " + others[number]
+        name + b": " + headers[number]
         for number, name in _HEADERS_COPIED_FROM_REQUEST.items()
-        if number in others
+        if number in headers
     ]
     return b"\r\n".join([*lines, b"Content-Length: 0", b"", b""])
 

@@ -34,7 +34,7 @@ cdef unsigned long long _TIMESTAMP_HEADER_BIT
 
 @cython.locals(
     data=bytes, draft=BytesBuilder, copied_bits="unsigned long long", start=int, index=int,
-    number=int, first_via=bint, fills=bint, via_offsets="int *", has_empty_rport=bint,
+    line_id=int, first_via=bint, fills_rport=bint, via_offsets="int *", has_empty_rport=bint,
 )
 cpdef bytes build_response(
     Message request, int status, bytes reason, bytes to_tag=*, bytes headers=*, bytes body=*,
@@ -44,7 +44,7 @@ cpdef bytes build_response(
 cpdef bytes top_via_with_received(Message request, Address source)
 cpdef bint via_matches_source(Message request, Address source) except *
 cdef bint _via_matches_source(bytes data, int *via_offsets, Address source) except -1
-@cython.locals(p=Bytes, out="int[24]", pieces=list, i=int, end=int)
+@cython.locals(p=Bytes, offsets="int[24]", pieces=list, i=int, end=int)
 cdef bytes _rewrite_top_via(bytes data, int *via_offsets, Address source)
 @cython.locals(port=int, address=Address)
 cpdef Address response_address(Via via)
@@ -58,20 +58,22 @@ cdef class MessageEdits:
     cdef int clear(self) except -1
     @cython.locals(position=int)
     cdef int add(self, int start, int end, bytes text) except -1
-    @cython.locals(p=Bytes, out="int[24]", index=int, end=int, i=int)
+    @cython.locals(p=Bytes, offsets="int[24]", index=int, end=int, i=int)
     cdef int remove_routes(self, Message request, int count) except -1
     @cython.locals(index=int, value=bytes)
     cdef int add_header_edits(self, Message message, tuple edits) except -1
     @cython.locals(data=bytes, copied_end=int, index=int, text=bytes)
     cdef bytes apply(self, BytesBuilder draft, Message message)
 
-@cython.locals(index=int, number=bytes, draft=BytesBuilder, cuts=MessageEdits)
+@cython.locals(index=int, number=bytes, draft=BytesBuilder, message_edits=MessageEdits)
 cpdef bytes build_forwarded_request(
     Message request, bytes request_uri, bytes via, bytes top_via, int max_forwards,
     int drop_routes=*, bytes insert=*, tuple edits=*, bytes branch=*,
 )
-@cython.locals(data=bytes, p=Bytes, index=int, end=int, after=int, cuts=MessageEdits,
-               draft=BytesBuilder)
+@cython.locals(
+    data=bytes, p=Bytes, index=int, end=int, next_via_start=int, message_edits=MessageEdits,
+    draft=BytesBuilder,
+)
 cpdef bytes build_forwarded_response(Message response, tuple edits=*, bytes insert=*)
 @cython.locals(index=int, pieces=list)
 cdef bytes _raw_header_lines(Message message, int header_id)

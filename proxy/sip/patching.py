@@ -60,8 +60,8 @@ def build_response(
     """
     data, via_offsets = request.data, request.via_offsets
     has_empty_rport = 0 <= via_offsets[9] == via_offsets[10] == via_offsets[11]
-    fills = source is not None and via_offsets[7] < 0 and has_empty_rport
-    if source is not None and not fills:
+    fills_rport = source is not None and via_offsets[7] < 0 and has_empty_rport
+    if source is not None and not fills_rport:
         via_params = top_via_with_received(request, source)
     draft = _reusable_message_builder
     draft.reset()
@@ -76,25 +76,25 @@ def build_response(
     copied_bits |= _TIMESTAMP_HEADER_BIT if status == 100 else 0
     start, first_via = -1, True  # `start` is that of the pending range to copy
     for index in range(request.header_count):
-        number = request.header_id[index]
-        if not (copied_bits >> number) & 1:
+        line_id = request.header_id[index]
+        if not (copied_bits >> line_id) & 1:
             if start >= 0:
                 draft.add_slice(data, start, request.name_start[index])
                 start = -1
             continue
         if start < 0:
             start = request.name_start[index]
-        if number == VIA and first_via:
+        if line_id == VIA and first_via:
             first_via = False
             if via_params is not None:
                 draft.add_slice(data, start, via_offsets[14])
                 draft.add(via_params)
                 start = via_offsets[13]
-            elif fills and source is not None:
+            elif fills_rport and source is not None:
                 draft.add_slice(data, start, via_offsets[11])
                 draft.add(source.via_rport_received_params)
                 start = via_offsets[11]
-        elif number == TO and to_tag and request.to_offsets[6] < 0:
+        elif line_id == TO and to_tag and request.to_offsets[6] < 0:
             draft.add_slice(data, start, request.to_offsets[5])
             draft.add(b";tag=")
             draft.add(to_tag)
@@ -169,17 +169,19 @@ def _rewrite_top_via(data: bytes, via_offsets: list[int], source: Address) -> by
     p = data
     if not cython.compiled:
         p = data + b"\0"
-        out = [0] * 24
+        offsets = [0] * 24
     pieces = [slice_bytes(data, via_offsets[14], via_offsets[12])]
     i = via_offsets[12]
     end = via_offsets[13]
     while i < end:
-        i = scan_param(p, i + 1, end, out)
-        if out[20] == out[21] or equals_ignore_case(p, out[20], out[21], b"received"):
+        i = scan_param(p, i + 1, end, offsets)
+        if offsets[20] == offsets[21] or equals_ignore_case(
+            p, offsets[20], offsets[21], b"received"
+        ):
             continue
-        if equals_ignore_case(p, out[20], out[21], b"rport"):
+        if equals_ignore_case(p, offsets[20], offsets[21], b"rport"):
             continue
-        pieces.append(b";" + data[out[20] : out[21] if out[22] < 0 else out[23]])
+        pieces.append(b";" + data[offsets[20] : offsets[21] if offsets[22] < 0 else offsets[23]])
     if via_offsets[9] >= 0 or not _via_matches_source(data, via_offsets, source):
         pieces.append(b";rport" + source.via_rport_received_params)
     return b"".join(pieces)
@@ -256,13 +258,13 @@ class MessageEdits:
         p = request.data
         if not cython.compiled:
             p = request.data + b"\0"
-            out = [0] * 24
+            offsets = [0] * 24
         index = request.first_header_index(ROUTE)
         while count > 0 and index >= 0:
             end = request.value_end[index]
             i = request.value_start[index]
             while count > 0 and i < end:
-                i = scan_name_addr(p, i, end, out) + 1
+                i = scan_name_addr(p, i, end, offsets) + 1
                 count -= 1
             if i < end:
                 self.add(request.value_start[index], skip_lws(p, i, end), b"")
@@ -332,9 +334,9 @@ def build_forwarded_request(
         draft.add(branch)
         draft.add(b"\r\n")
     draft.add(insert)
-    cuts = _reusable_message_edits
-    cuts.clear()
-    cuts.add(request.via_offsets[14], request.via_offsets[13], top_via)
+    message_edits = _reusable_message_edits
+    message_edits.clear()
+    message_edits.add(request.via_offsets[14], request.via_offsets[13], top_via)
     if max_forwards >= 0:
         index = request.first_header_index(MAX_FORWARDS)
         number = _DECIMAL_TEXT_BY_NUMBER[max_forwards]
@@ -343,12 +345,12 @@ def build_forwarded_request(
             draft.add(number)
             draft.add(b"\r\n")
         else:
-            cuts.add(request.value_start[index], request.value_end[index], number)
+            message_edits.add(request.value_start[index], request.value_end[index], number)
     if drop_routes:
-        cuts.remove_routes(request, drop_routes)
+        message_edits.remove_routes(request, drop_routes)
     if edits:
-        cuts.add_header_edits(request, edits)
-    return cuts.apply(draft, request)
+        message_edits.add_header_edits(request, edits)
+    return message_edits.apply(draft, request)
 
 
 def build_forwarded_response(
@@ -363,24 +365,26 @@ def build_forwarded_response(
         p = data + b"\0"
     index = response.first_header_index(VIA)
     end = response.value_end[index]
-    after = skip_lws(p, response.via_offsets[13], end)
-    while after < end and p[after] == ord(";"):  # skip an extra ";", which is not part of the value
-        after = skip_lws(p, after + 1, end)
-    cuts = _reusable_message_edits
-    cuts.clear()
-    if after < end:  # another value follows a comma
-        cuts.add(response.via_offsets[14], skip_lws(p, after + 1, end), b"")
+    next_via_start = skip_lws(p, response.via_offsets[13], end)
+    while next_via_start < end and p[next_via_start] == ord(
+        ";"
+    ):  # skip an extra ";", which is not part of the value
+        next_via_start = skip_lws(p, next_via_start + 1, end)
+    message_edits = _reusable_message_edits
+    message_edits.clear()
+    if next_via_start < end:  # another value follows a comma
+        message_edits.add(response.via_offsets[14], skip_lws(p, next_via_start + 1, end), b"")
     elif response.next_header_index(index) < 0:
         raise BadMessage("Via: the response is for us")
     else:
-        cuts.add(response.name_start[index], response.name_start[index + 1], b"")
+        message_edits.add(response.name_start[index], response.name_start[index + 1], b"")
     if edits:
-        cuts.add_header_edits(response, edits)
+        message_edits.add_header_edits(response, edits)
     draft = _reusable_message_builder
     draft.reset()
     draft.add_slice(data, response.start, response.first_line_end)
     draft.add(insert)
-    return cuts.apply(draft, response)
+    return message_edits.apply(draft, response)
 
 
 _reusable_message_edits = MessageEdits()

@@ -29,28 +29,28 @@ def build_placeholder_sdp(
     no audio stream.
     """
     sections = MEDIA_SECTION_PATTERN.split(offer)
-    said = (
+    media_sections = (
         [DEFAULT_AUDIO_SECTION]
         if not offer
         else [_answer_media_section(section) for section in sections[1:]]
     )
-    if not any(section.startswith(b"m=audio 9 ") for section in said):
+    if not any(section.startswith(b"m=audio 9 ") for section in media_sections):
         return b""
     # Avoid sendonly: some softphones then play no audio, and never resume.
-    is_open = plays_audio and not parse_sdp(offer).is_hold
-    direction = b"a=sendrecv\r\n" if is_open else b"a=inactive\r\n"
-    kind = b"IP6" if local_address.is_v6 else b"IP4"
+    is_active = plays_audio and not parse_sdp(offer).is_hold
+    direction = b"a=sendrecv\r\n" if is_active else b"a=inactive\r\n"
+    address_type = b"IP6" if local_address.is_v6 else b"IP4"
     head = b"v=0\r\no=- 1 %d IN %b %b\r\ns=-\r\nc=IN %b %b\r\nt=0 0\r\n%b" % (
-        *(version, kind, local_address.host),
-        *(kind, local_address.host, direction),
+        *(version, address_type, local_address.host),
+        *(address_type, local_address.host, direction),
     )
-    return head + b"".join(said)
+    return head + b"".join(media_sections)
 
 
 def _answer_media_section(section: bytes) -> bytes:
     """Answer one SDP media section: accept audio and reject anything else (RFC 3264 §6)."""
-    first, *lines = section.splitlines()
-    kind, _, media_fields = first.partition(b" ")
+    media_line, *lines = section.splitlines()
+    kind, _, media_fields = media_line.partition(b" ")
     port, *rest = media_fields.split(b" ")
     if kind != b"m=audio" or port == b"0" or len(rest) < 2:
         return b" ".join([kind, b"0", *rest]) + b"\r\n"

@@ -44,9 +44,9 @@ def shift_cseq_references(request: Message, map_cseq: Callable[[int], int]) -> d
         if (
             match
             and int(match[1]) <= MAX_CSEQ
-            and 0 <= (number := map_cseq(int(match[1]))) <= MAX_CSEQ
+            and 0 <= (cseq := map_cseq(int(match[1]))) <= MAX_CSEQ
         ):
-            values[index] = b"%b%d%b" % (value[: match.start(1)], number, value[match.end(1) :])
+            values[index] = b"%b%d%b" % (value[: match.start(1)], cseq, value[match.end(1) :])
     return values
 
 

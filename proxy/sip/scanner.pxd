@@ -25,9 +25,9 @@ cpdef bint is_stateless_request(bytes data) except -1
 cpdef long long find_call_id_offsets(bytes data) except -2
 @cython.locals(offset=int)
 cdef long long _call_id_value_span(Bytes data, long long start, int end) noexcept
-@cython.locals(found="long long")
+@cython.locals(span="long long")
 cpdef unsigned int datagram_call_id_hash(bytes data) except? 0
-@cython.locals(found="long long")
+@cython.locals(span="long long")
 cdef unsigned int hash_call_id_in_header(Bytes data, int start, int end) noexcept
 cpdef unsigned int hash_call_id(bytes call_id) except? 0
 @cython.locals(i=int, value="unsigned int")

@@ -133,10 +133,10 @@ def _call_id_value_span(data: bytes, start: int, end: int) -> int:
 
 def datagram_call_id_hash(data: bytes) -> int:
     """Return the 32-bit FNV-1a hash of a datagram's Call-ID, or 0 if it has none."""
-    found = find_call_id_offsets(data)
-    if found < 0:
+    span = find_call_id_offsets(data)
+    if span < 0:
         return 0
-    return _fnv1a(data, found >> 16, found & 0xFFFF)
+    return _fnv1a(data, span >> 16, span & 0xFFFF)
 
 
 def hash_call_id_in_header(data: bytes, start: int, end: int) -> int:
@@ -146,8 +146,8 @@ def hash_call_id_in_header(data: bytes, start: int, end: int) -> int:
     """
     if not cython.compiled:
         data += b"\0"
-    found = _call_id_value_span(data, start, end)
-    return 0 if found < 0 else _fnv1a(data, found >> 16, found & 0xFFFF)
+    span = _call_id_value_span(data, start, end)
+    return 0 if span < 0 else _fnv1a(data, span >> 16, span & 0xFFFF)
 
 
 def hash_call_id(call_id: bytes) -> int:

@@ -81,43 +81,43 @@ def parse_message_sdp(message: Message) -> SessionDescription:
 
 def parse_sdp(text: bytes) -> SessionDescription:
     """Parse SDP text, skipping malformed lines."""
-    found = SessionDescription()
+    sdp = SessionDescription()
     address, direction = "", DIRECTIONS[0]
     names: dict[str, str] = {}  # codec names by payload type, for the current stream
     for line in text.decode("utf-8", "replace").splitlines():
         kind, _, value = line.partition("=")
-        words = value.split()
-        stream = found.streams[-1] if found.streams else None
-        if kind == "m" and len(words) > 3:
-            port = words[1].partition("/")[0]
-            number = int(port) if port.isdecimal() and len(port) < 6 else 0
+        fields = value.split()
+        stream = sdp.streams[-1] if sdp.streams else None
+        if kind == "m" and len(fields) > 3:
+            port = fields[1].partition("/")[0]
+            port_number = int(port) if port.isdecimal() and len(port) < 6 else 0
             _resolve_codec_names(stream, names)
             names = {}
-            media_stream = MediaStream(words[0], number, words[2], words[3:], "", "")
+            media_stream = MediaStream(fields[0], port_number, fields[2], fields[3:], "", "")
             media_stream.address, media_stream.direction = address, direction
-            found.streams.append(media_stream)
-        elif kind == "c" and len(words) == 3:
-            where = words[2].partition("/")[0]
+            sdp.streams.append(media_stream)
+        elif kind == "c" and len(fields) == 3:
+            connection_address = fields[2].partition("/")[0]
             if stream is None:
-                address = where
+                address = connection_address
             else:
-                stream.address = where
+                stream.address = connection_address
         elif kind == "a" and value in DIRECTIONS:
             if stream is None:
                 direction = value
             else:
                 stream.direction = value
-        elif kind == "a" and value.startswith("rtpmap:") and len(words) == 2:
-            names[words[0][7:]] = words[1].partition("/")[0].upper()
-    _resolve_codec_names(found.streams[-1] if found.streams else None, names)
-    return found
+        elif kind == "a" and value.startswith("rtpmap:") and len(fields) == 2:
+            names[fields[0][7:]] = fields[1].partition("/")[0].upper()
+    _resolve_codec_names(sdp.streams[-1] if sdp.streams else None, names)
+    return sdp
 
 
 def _resolve_codec_names(stream: MediaStream | None, names: dict[str, str]) -> None:
     """Replace the payload type numbers in an SDP media stream's `codecs` with codec names."""
     if stream is not None:
-        known = STATIC_PAYLOAD_TYPES | names
-        stream.codecs = [known.get(codec, codec) for codec in stream.codecs]
+        name_by_payload = STATIC_PAYLOAD_TYPES | names
+        stream.codecs = [name_by_payload.get(codec, codec) for codec in stream.codecs]
 
 
 def extract_sdp(message: Message) -> bytes:
@@ -163,11 +163,11 @@ def _find_sdp_part(data: bytes, start: int, end: int, boundary: bytes) -> tuple[
     offset = data.find(boundary, start, end)
     while offset >= 0:
         head = offset + len(boundary)
-        after = data.find(b"\r\n" + boundary, head, end)
-        if after < 0:
+        part_end = data.find(b"\r\n" + boundary, head, end)
+        if part_end < 0:
             break
-        body = data.find(b"\r\n\r\n", head, after)
+        body = data.find(b"\r\n\r\n", head, part_end)
         if body >= 0 and _SDP_PART_TYPE_PATTERN.search(data, head, body + 2):
-            return body + 4, after
-        offset = after + 2
+            return body + 4, part_end
+        offset = part_end + 2
     return start, start

@@ -46,7 +46,7 @@ cdef class Uri:
     cdef readonly bint lr
 
     @cython.locals(
-        text=bytes, p=Bytes, lower_name=bytes, start=int, end=int, stop=int, name_end=int
+        text=bytes, p=Bytes, lower_name=bytes, start=int, end=int, param_end=int, name_end=int
     )
     cpdef param(self, bytes name)
 
@@ -55,13 +55,13 @@ cdef class Uri:
 cpdef Uri parse_uri(bytes raw)
 @cython.locals(p=Bytes)
 cpdef bint uri_has_host(bytes value, bytes host) except -1
-@cython.locals(size=int, offset=int, stop=int)
+@cython.locals(size=int, offset=int, host_end=int)
 cdef bint uri_slice_has_host(Bytes data, int start, int end, bytes host) noexcept
 @cython.locals(at_sign=int, i=int)
 cdef int _check_characters(Bytes data, int end) except -2
 @cython.locals(i=int)
 cdef int _read_userinfo(Uri uri, Bytes data, int start, int at_sign) except -1
-@cython.locals(i=int, first=int)
+@cython.locals(i=int, part_start=int)
 cdef int _read_host_and_params(Uri uri, Bytes data, int start, int end) except -1
 @cython.locals(i=int)
 cdef bytes _lowercase_slice(bytes raw, Bytes data, int start, int end)
@@ -80,5 +80,5 @@ cdef bint _is_canonical_aor(Uri uri) noexcept
 cpdef bytes aor_key(Uri uri, bytes domain=*)
 cpdef bytes legacy_aor_key(Uri uri)
 cdef dict _parse_params_to_dict(bytes text, bytes separator)
-@cython.locals(ours=dict, theirs=dict)
+@cython.locals(first_params=dict, second_params=dict)
 cpdef bint uri_equal(Uri first, Uri second)

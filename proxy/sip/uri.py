@@ -85,15 +85,15 @@ class Uri:
         lower_name = name.lower()
         start, end = 0, len(text)
         while start < end:
-            stop = find_byte(p, start, end, ord(";"))
-            if stop < 0:
-                stop = end
-            name_end = find_byte(p, start, stop, ord("="))
+            param_end = find_byte(p, start, end, ord(";"))
+            if param_end < 0:
+                param_end = end
+            name_end = find_byte(p, start, param_end, ord("="))
             if name_end < 0:
-                name_end = stop
+                name_end = param_end
             if equals_ignore_case(p, start, name_end, lower_name):
-                return slice_bytes(text, name_end + 1, stop)
-            start = stop + 1
+                return slice_bytes(text, name_end + 1, param_end)
+            start = param_end + 1
         return None
 
     @property
@@ -153,20 +153,20 @@ def uri_slice_has_host(data: bytes, start: int, end: int, host: bytes) -> bool:
         offset = start + 4  # skip "sip:"
     if offset < end and data[offset] == ord("["):
         offset += 1
-    stop = offset + size
+    host_end = offset + size
     if (
-        stop <= end
-        and slice_equals(data, offset, stop, host)
-        and (stop == end or data[stop] in b":;>]")
+        host_end <= end
+        and slice_equals(data, offset, host_end, host)
+        and (host_end == end or data[host_end] in b":;>]")
     ):
         return True
-    stop = offset
-    while stop < end and data[stop] not in b":;>]":
-        stop += 1
+    host_end = offset
+    while host_end < end and data[host_end] not in b":;>]":
+        host_end += 1
     return (
-        stop - offset > size
-        and data[stop - size - 1] == ord(".")
-        and slice_equals(data, stop - size, stop, host)
+        host_end - offset > size
+        and data[host_end - size - 1] == ord(".")
+        and slice_equals(data, host_end - size, host_end, host)
     )
 
 
@@ -208,13 +208,13 @@ def _read_host_and_params(uri: Uri, data: bytes, start: int, end: int) -> int:
     else:
         uri.host = _lowercase_slice(uri.raw, data, start, i)
     if i < end and data[i] == ord(":"):
-        first = i + 1
-        i = skip_digits(data, first, end)
-        uri.port = parse_port(data, first, i)
+        part_start = i + 1
+        i = skip_digits(data, part_start, end)
+        uri.port = parse_port(data, part_start, i)
     if i < end and data[i] == ord(";"):
-        first = i + 1
-        i = _read_params(uri, data, first, end)
-        uri.params = slice_bytes(uri.raw, first, i)
+        part_start = i + 1
+        i = _read_params(uri, data, part_start, end)
+        uri.params = slice_bytes(uri.raw, part_start, i)
     if i < end and data[i] == ord("?"):
         uri.headers = slice_bytes(uri.raw, i + 1, end)
     elif i < end:
@@ -290,8 +290,8 @@ def unescape_user(user: bytes) -> bytes:
 
 def _decode_percent_escapes(text: bytes, keep_escaped: frozenset[int]) -> bytes:
     """Decode the percent-escapes of printable characters, except those in `keep_escaped`."""
-    first, *rest = text.split(b"%")
-    pieces = [first]
+    head, *rest = text.split(b"%")
+    pieces = [head]
     for part in rest:
         value = int(part[:2], 16)
         # Keep %00 escaped, because it would truncate a C string (RFC 4475 §3.1.1.5).
@@ -304,7 +304,9 @@ def _decode_percent_escapes(text: bytes, keep_escaped: frozenset[int]) -> bytes:
 
 def escape_user(text: bytes) -> bytes:
     """Percent-escape arbitrary bytes for use as the user part of a URI (RFC 3261 §25.1)."""
-    return b"".join(bytes((c,)) if c in _UNESCAPED_USER_CHARS else b"%%%02X" % c for c in text)
+    return b"".join(
+        bytes((byte,)) if byte in _UNESCAPED_USER_CHARS else b"%%%02X" % byte for byte in text
+    )
 
 
 def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
@@ -324,9 +326,9 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
         draft.add(user)
         draft.add(b"@")
     if host is not None or port is not None:
-        old = b"[" + uri.host + b"]" if uri.host_is_v6 else uri.host
-        number = (0 if host is not None else uri.port) if port is None else port
-        draft.add((old if host is None else host) + (b":%d" % number if number else b""))
+        old_host = b"[" + uri.host + b"]" if uri.host_is_v6 else uri.host
+        new_port = (0 if host is not None else uri.port) if port is None else port
+        draft.add((old_host if host is None else host) + (b":%d" % new_port if new_port else b""))
         while host_at < len(raw) and raw[host_at] != ord(";") and raw[host_at] != ord("?"):
             host_at += 1
     draft.add_slice(raw, host_at, len(raw))
@@ -335,8 +337,10 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
         parsed = parse_uri(result)
     except BadMessage as error:
         raise ValueError(f"{result!r} is not a valid URI: {error.reason}") from None
-    bare = None if host is None else host.lower().strip(b"[]")
-    if (user is not None and parsed.user != user) or (bare is not None and parsed.host != bare):
+    bare_host = None if host is None else host.lower().strip(b"[]")
+    if (user is not None and parsed.user != user) or (
+        bare_host is not None and parsed.host != bare_host
+    ):
         raise ValueError(f"{user or host!r} is not a valid user or host for {result!r}")
     return result
 
@@ -400,11 +404,11 @@ def legacy_aor_key(uri: Uri) -> bytes:
 
 
 def _parse_params_to_dict(text: bytes, separator: bytes) -> dict[bytes, bytes]:
-    found = {}
+    params = {}
     for part in text.split(separator) if text else ():
         name, _, value = _decode_percent_escapes(part, _RESERVED_CHARACTERS).partition(b"=")
-        found[name.lower()] = value.lower()
-    return found
+        params[name.lower()] = value.lower()
+    return params
 
 
 def uri_equal(first: Uri, second: Uri) -> bool:
@@ -421,13 +425,13 @@ def uri_equal(first: Uri, second: Uri) -> bool:
         return True
     if _canonical_host(first) != _canonical_host(second):
         return False
-    ours = _parse_params_to_dict(first.params, b";")
-    theirs = _parse_params_to_dict(second.params, b";")
+    first_params = _parse_params_to_dict(first.params, b";")
+    second_params = _parse_params_to_dict(second.params, b";")
     for name in _MUST_MATCH_PARAMS:
-        if (name in ours) != (name in theirs):
+        if (name in first_params) != (name in second_params):
             return False
-    for name, value in ours.items():
-        if name in theirs and theirs[name] != value:
+    for name, value in first_params.items():
+        if name in second_params and second_params[name] != value:
             return False
     # "any present header component MUST be present in both": never ignored.
     return _parse_params_to_dict(first.headers, b"&") == _parse_params_to_dict(second.headers, b"&")

@@ -37,9 +37,9 @@ cdef unsigned long long _FIVE_BYTE_MASK
 cdef int _scan_protocol(Bytes data, int pos, int end) except -1
 @cython.locals(offset=int, port=int)
 cdef int _scan_via_fast(Bytes data, int pos, int end, int *offsets) noexcept
-@cython.locals(slot=int, offset=int, after=int)
+@cython.locals(slot=int, offset=int, param_end=int)
 cdef int _scan_via_param_fast(Bytes data, int pos, int end, int *offsets) noexcept
-@cython.locals(i=int, offset=int, last=int, port="long long", after=int)
+@cython.locals(i=int, offset=int, limit=int, port="long long", fast_end=int)
 cdef int scan_via(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(name="unsigned long long", slot=int)
 cdef int _scan_via_params(Bytes data, int pos, int end, int *offsets) except -1
@@ -53,7 +53,7 @@ cdef int scan_name_addr(Bytes data, int start, int end, int *offsets) except -1
 cdef int _scan_address_params(Bytes data, int pos, int end, int *offsets) except -1
 @cython.locals(i=int, length=int)
 cdef bint _is_duplicate_tag(Bytes data, int *offsets) noexcept
-@cython.locals(i=int, after=int, method=int, number="long long")
+@cython.locals(i=int, digits_end=int, method_start=int, number="long long")
 cdef int scan_cseq(Bytes data, int start, int end, int *offsets) except -1
 cdef int scan_single_address(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(i=int)

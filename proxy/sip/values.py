@@ -95,9 +95,9 @@ def scan_via(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     """
     i = skip_lws(data, start, end)
     offsets[14] = i
-    after = _scan_via_fast(data, i, end, offsets)
-    if after >= 0:
-        return after
+    fast_end = _scan_via_fast(data, i, end, offsets)
+    if fast_end >= 0:
+        return fast_end
     i = _scan_protocol(data, i, end)
     offsets[0] = i
     while i < end and TOKEN_CHARS[data[i]]:
@@ -116,8 +116,8 @@ def scan_via(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     if i < end and data[i] == ord(":"):
         offset = i = skip_lws(data, i + 1, end)
         port = 0
-        last = min(end, i + 11)
-        while i < last and 48 <= data[i] <= 57:
+        limit = min(end, i + 11)
+        while i < limit and 48 <= data[i] <= 57:
             port = port * 10 + (data[i] - 48)
             i += 1
         if not port < 65536 or i - offset > 10:
@@ -201,16 +201,16 @@ def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         offsets[19] = pos + 1
         offset = pos + 10
     elif pos + 8 <= end and word_at(data, pos - 4) >> 32 == _HIDING_TOKEN_PREFIX:
-        after = span_param(data, pos + 4, end, PARAM_CHARS)  # long, and needs no offsets
-        return after if after > pos + 4 else -1
+        param_end = span_param(data, pos + 4, end, PARAM_CHARS)  # long, and needs no offsets
+        return param_end if param_end > pos + 4 else -1
     else:
         return -1
-    after = span_param(data, offset, end, PARAM_CHARS)
-    if after == offset or offsets[slot] >= 0:
+    param_end = span_param(data, offset, end, PARAM_CHARS)
+    if param_end == offset or offsets[slot] >= 0:
         return -1
     offsets[slot] = offset
-    offsets[slot + 1] = after
-    return after
+    offsets[slot + 1] = param_end
+    return param_end
 
 
 def _scan_via_params(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
@@ -402,18 +402,24 @@ def scan_cseq(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     """Scan a CSeq value (RFC 3261 §20.16) into `offsets`. Index 0 gets the sequence number, and
     indexes 1 and 2 the start and end of the method.
     """
-    after = start
+    digits_end = start
     number = 0
-    while after < end and 48 <= data[after] <= 57 and after - start < 10:
-        number = number * 10 + (data[after] - 48)
-        after += 1
-    method = i = skip_lws(data, after, end)
+    while digits_end < end and 48 <= data[digits_end] <= 57 and digits_end - start < 10:
+        number = number * 10 + (data[digits_end] - 48)
+        digits_end += 1
+    method_start = i = skip_lws(data, digits_end, end)
     while i < end and TOKEN_CHARS[data[i]]:
         i += 1
-    if after == start or number > _MAX_CSEQ or method == after or i == method or i != end:
+    if (
+        digits_end == start
+        or number > _MAX_CSEQ
+        or method_start == digits_end
+        or i == method_start
+        or i != end
+    ):
         raise BadMessage("CSeq: not a number below 2^31 and a method")
     offsets[0] = number
-    offsets[1] = method
+    offsets[1] = method_start
     offsets[2] = i
     return 0
 

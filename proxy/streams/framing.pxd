@@ -21,7 +21,7 @@ cdef class SipStreamFramer:
     cpdef list feed(self, bytes data)
     @cython.locals(offset=Py_ssize_t)
     cdef bint _may_be_complete(self, bytearray buffered) except *
-    @cython.locals(p=Bytes, end=int, found=list, i=int, size=int)
+    @cython.locals(p=Bytes, end=int, messages=list, i=int, size=int)
     cdef list _split_messages(self, bytes data)
     @cython.locals(p=Bytes, size=int)
     cdef int _message_size_at(self, bytes data, int start, int end) except -1

@@ -88,7 +88,7 @@ class SipStreamFramer:
         """Return the complete messages at the start of `data` and buffer the remainder."""
         p = data
         end = len(data)
-        found: list[bytes] = []
+        messages: list[bytes] = []
         i = 0
         while i < end and self.error is None:
             if p[i] == ord("\r") and i + 1 < end and p[i + 1] == ord("\n"):
@@ -96,19 +96,19 @@ class SipStreamFramer:
                 self.keepalive_crlf_count += 1
                 if self.keepalive_crlf_count == 2:
                     self.keepalive_crlf_count = 0
-                    found.append(KEEPALIVE_PING)
+                    messages.append(KEEPALIVE_PING)
                 continue
             size = self._message_size_at(data, i, end)
             if size == 0 or size > end - i:
                 self._buffer_partial(data, i, end, size)
-                return found
+                return messages
             self.keepalive_crlf_count = 0
             if size == end:
-                found.append(data)
-                return found
-            found.append(slice_bytes(data, i, i + size))
+                messages.append(data)
+                return messages
+            messages.append(slice_bytes(data, i, i + size))
             i += size
-        return found
+        return messages
 
     def _message_size_at(self, data: bytes, start: int, end: int) -> int:
         """Return the size of the message at index `start`, or 0 if it is not known yet or

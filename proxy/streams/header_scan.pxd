@@ -29,14 +29,16 @@ cdef class HeaderScan:
     cdef readonly int branch_end
     cdef readonly int method_kind
     cdef readonly unsigned int call_id_hash
-    @cython.locals(p=Bytes, length=int, i=int, offset=int, number=int, first=int, value=int,
-                   knows_call=bint)
+    @cython.locals(
+        p=Bytes, length=int, i=int, offset=int, content_length=int, first_letter=int, value=int,
+        has_call_id=bint,
+    )
     cdef int scan_message(self, bytes data, int start, int end) except? -1
     @cython.locals(p=Bytes, end=int, i=int)
     cdef scan_transaction_id(self, bytes data, bint with_method)
     cdef int reset(self, Bytes data, int start, int end) noexcept
     cdef bint _read_cseq_method(self, Bytes data, int position, int end) noexcept
-    @cython.locals(offset=int, stop=int)
+    @cython.locals(offset=int, header_end=int)
     cdef int _find_branch(self, Bytes data, int position, int end) noexcept
 
 
@@ -46,7 +48,7 @@ cpdef int message_size(bytes data, int start, int end) except? -1
 cpdef cache_last_scan(bytes message, int start)
 cpdef HeaderScan scan_headers(bytes message)
 cpdef HeaderScan scan_branch_and_method(bytes message, bint with_method)
-@cython.locals(p=Bytes, end=int, offset=int, i=int, first=int)
+@cython.locals(p=Bytes, end=int, offset=int, i=int, first_letter=int)
 cpdef bytes ensure_content_length(bytes message)
 @cython.locals(p=Bytes)
 cpdef bint is_response(bytes data) except *

@@ -67,54 +67,54 @@ class HeaderScan:
         p = data
         length = _CONTENT_LENGTH_MISSING
         offset = -1  # offset after the colon of a Content-Length
-        knows_call = False
+        has_call_id = False
         self.data = b""
         self.reset(p, start, end)
         i = find_byte(p, start, end, 10) + 1
         while i > 0 and i + 1 < end:
             # otherwise this line continues the previous one
             if offset >= 0 and p[i] != 32 and p[i] != 9:
-                number = _parse_content_length(p, offset, i)
-                if number == _CONTENT_LENGTH_INVALID or (
-                    length != _CONTENT_LENGTH_MISSING and length != number
+                content_length = _parse_content_length(p, offset, i)
+                if content_length == _CONTENT_LENGTH_INVALID or (
+                    length != _CONTENT_LENGTH_MISSING and length != content_length
                 ):
                     length = _CONTENT_LENGTH_INVALID
                 else:
-                    length = number
+                    length = content_length
                 offset = -1
-            first = p[i] | 32
+            first_letter = p[i] | 32
             if p[i] == ord("\r"):
                 if p[i + 1] == 10 and i - 2 > start and p[i - 2] == ord("\r"):
                     return i + 2 - start + length if length >= 0 else length
-            elif first == ord("c"):
+            elif first_letter == ord("c"):
                 if i + 16 <= end and word_at(p, i) == _CONTENT_LENGTH_PREFIX:
                     if word_at(p, i + 7) == _CONTENT_LENGTH_NAME_SUFFIX:
                         offset = i + 15
                     elif p[i + 8] | 32 == ord("l"):
                         offset = _skip_header_name(p, i, end, b"content-length")
                 elif i + 8 <= end and word_at(p, i) == _CALL_ID_HEADER_PREFIX:
-                    if not knows_call:
+                    if not has_call_id:
                         self.call_id_hash = hash_call_id_in_header(p, i + 8, end)
-                        knows_call = True
+                        has_call_id = True
                 elif self.method_kind == 0 and self._read_cseq_method(p, i, end):
                     pass
                 elif p[i + 1] | 32 == ord("o"):
                     offset = _skip_header_name(p, i, end, b"content-length")
-                elif not knows_call and p[i + 1] | 32 == ord("a"):
+                elif not has_call_id and p[i + 1] | 32 == ord("a"):
                     value = _skip_header_name(p, i, end, b"call-id")
                     if value >= 0:
                         self.call_id_hash = hash_call_id_in_header(p, value, end)
-                        knows_call = True
-            elif first == ord("v"):
+                        has_call_id = True
+            elif first_letter == ord("v"):
                 if self.branch_start == 0:
                     self._find_branch(p, i, end)
-            elif first == ord("l"):
+            elif first_letter == ord("l"):
                 offset = _skip_header_name(p, i, end, b"l")
-            elif first == ord("i") and not knows_call:
+            elif first_letter == ord("i") and not has_call_id:
                 value = _skip_header_name(p, i, end, b"i")
                 if value >= 0:
                     self.call_id_hash = hash_call_id_in_header(p, value, end)
-                    knows_call = True
+                    has_call_id = True
             i = find_byte(p, i, end, 10) + 1
         return 0
 
@@ -175,11 +175,11 @@ class HeaderScan:
                 offset = _skip_header_name(data, position, end, b"v")
             if offset < 0:
                 return 0
-        stop = _next_header_offset(data, offset, end)
-        offset = _find_branch_value(data, offset, stop)
+        header_end = _next_header_offset(data, offset, end)
+        offset = _find_branch_value(data, offset, header_end)
         if offset > 0:
             self.branch_start = offset
-            self.branch_end = span_param(data, offset, stop, PARAM_CHARS)
+            self.branch_end = span_param(data, offset, header_end, PARAM_CHARS)
         return 0
 
 
@@ -242,13 +242,13 @@ def ensure_content_length(message: bytes) -> bytes:
         return message
     i = find_byte(p, 0, end, 10) + 1
     while i > 0 and i + 1 < end:
-        first = p[i] | 32
+        first_letter = p[i] | 32
         if p[i] == ord("\r"):
             line = b"Content-Length: %d\r\n" % (end - i - 2)
             return message[:i] + line + message[i:]
-        if first == ord("c") and _skip_header_name(p, i, end, b"content-length") >= 0:
+        if first_letter == ord("c") and _skip_header_name(p, i, end, b"content-length") >= 0:
             return message
-        if first == ord("l") and _skip_header_name(p, i, end, b"l") >= 0:
+        if first_letter == ord("l") and _skip_header_name(p, i, end, b"l") >= 0:
             return message
         i = find_byte(p, i, end, 10) + 1
     return message

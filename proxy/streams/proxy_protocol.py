@@ -39,13 +39,13 @@ def _parse_v1(data: bytes) -> tuple[int, Address | None] | None:
         if len(data) >= _MAX_V1_BYTES:
             raise ProxyHeaderError("PROXY line too long")
         return None
-    words = data[:end].split(b" ")
-    if words[1] == b"UNKNOWN":
+    fields = data[:end].split(b" ")
+    if fields[1] == b"UNKNOWN":
         return end + 2, None
-    if len(words) != 6 or words[1] not in (b"TCP4", b"TCP6") or not words[4].isdigit():
+    if len(fields) != 6 or fields[1] not in (b"TCP4", b"TCP6") or not fields[4].isdigit():
         raise ProxyHeaderError("malformed PROXY line")
     try:
-        return end + 2, parse_address(words[2], int(words[4]))
+        return end + 2, parse_address(fields[2], int(fields[4]))
     except ValueError as error:
         raise ProxyHeaderError(f"invalid PROXY line: {error}") from None
 

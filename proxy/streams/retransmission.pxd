@@ -47,12 +47,12 @@ cdef class StreamRetransmitter:
     cdef PendingStreamRequest _find_request(
         self, HeaderScan header_scan, bytes data, unsigned long long branch_hash
     )
-    @cython.locals(bucket_index=Py_ssize_t, other=PendingStreamRequest)
+    @cython.locals(bucket_index=Py_ssize_t, previous=PendingStreamRequest)
     cdef stop_tracking_request(self, PendingStreamRequest request)
     cdef retransmit(self, PendingStreamRequest request, double now)
     @cython.locals(request=PendingStreamRequest)
     cpdef bint has_pending_request(self, object connection) except *
-    @cython.locals(found=list, request=PendingStreamRequest, next_request=PendingStreamRequest)
+    @cython.locals(requests=list, request=PendingStreamRequest, next_request=PendingStreamRequest)
     cpdef list drop_connection(self, object connection)
 
 

@@ -159,14 +159,14 @@ class StreamRetransmitter:
     def stop_tracking_request(self, request: PendingStreamRequest) -> None:
         """Remove a request that has had a response or has been abandoned."""
         bucket_index = request.via_branch_hash & _BUCKET_INDEX_MASK
-        other = self.hash_buckets[bucket_index]
-        if other is request:
+        previous = self.hash_buckets[bucket_index]
+        if previous is request:
             self.hash_buckets[bucket_index] = request.next_in_bucket
         else:
-            while other is not None and other.next_in_bucket is not request:
-                other = other.next_in_bucket
-            if other is not None:
-                other.next_in_bucket = request.next_in_bucket
+            while previous is not None and previous.next_in_bucket is not request:
+                previous = previous.next_in_bucket
+            if previous is not None:
+                previous.next_in_bucket = request.next_in_bucket
         self.pending_count -= 1
         self.pending_cancel_count -= request.method_kind == CANCEL_METHOD_KIND
         self.pending_bytes -= len(request.data)
@@ -207,17 +207,17 @@ class StreamRetransmitter:
 
     def drop_connection(self, connection: Any) -> list[bytes]:
         """Stop retransmitting the requests of a connection that is closing, and return them."""
-        found: list[bytes] = []
+        requests: list[bytes] = []
         if self.pending_count == 0:
-            return found
+            return requests
         for request in self.hash_buckets:
             while request is not None:
                 next_request = request.next_in_bucket
                 if request.connection is connection:
-                    found.append(request.data)
+                    requests.append(request.data)
                     self.stop_tracking_request(request)
                 request = next_request
-        return found
+        return requests
 
 
 def _hash_branch(data: bytes, start: int, end: int) -> int:

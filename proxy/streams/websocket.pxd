@@ -18,9 +18,9 @@ cdef class WebSocketFrameReader:
     cdef list fragments
     cdef Py_ssize_t fragment_bytes
     cdef readonly int close_code
-    @cython.locals(found=list, i=Py_ssize_t, end=Py_ssize_t, used=Py_ssize_t)
+    @cython.locals(frames=list, i=Py_ssize_t, end=Py_ssize_t, consumed=Py_ssize_t)
     cpdef list feed(self, bytes data)
-    @cython.locals(p=Bytes, left=Py_ssize_t, size=Py_ssize_t, head=Py_ssize_t, payload=bytes)
+    @cython.locals(p=Bytes, available=Py_ssize_t, size=Py_ssize_t, head=Py_ssize_t, payload=bytes)
     cdef Py_ssize_t _parse_frame(
         self, bytes data, Py_ssize_t start, Py_ssize_t end, list results
     ) except -1

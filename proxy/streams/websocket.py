@@ -74,22 +74,22 @@ class WebSocketFrameReader:
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
         """Add received bytes; return (opcode, payload) per complete message or control frame."""
-        found: list[tuple[int, bytes]] = []
+        frames: list[tuple[int, bytes]] = []
         if self.partial_frame:
             self.partial_frame += data
             if len(self.partial_frame) < self.min_bytes_for_next_parse:
-                return found
+                return frames
             data = bytes(self.partial_frame)
             self.partial_frame.clear()
         i = 0
         end = len(data)
         while i < end and not self.close_code:
-            used = self._parse_frame(data, i, end, found)
-            if used == 0:
+            consumed = self._parse_frame(data, i, end, frames)
+            if consumed == 0:
                 self.partial_frame += data[i:]
                 break
-            i += used
-        return found
+            i += consumed
+        return frames
 
     def _parse_frame(
         self, data: bytes, start: int, end: int, results: list[tuple[int, bytes]]
@@ -98,9 +98,9 @@ class WebSocketFrameReader:
         invalid.
         """
         p = data
-        left = end - start
+        available = end - start
         self.min_bytes_for_next_parse = 2
-        if left < 2:
+        if available < 2:
             return 0
         size = p[start + 1] & 127
         head = 6
@@ -111,7 +111,7 @@ class WebSocketFrameReader:
         # Reserved bits need an extension, and none was negotiated (§5.2). Clients must mask (§5.1).
         if p[start] & 0x70 or not p[start + 1] & _MASKED_BIT:
             return self._fail(CLOSE_PROTOCOL_ERROR)
-        if left < head:
+        if available < head:
             self.min_bytes_for_next_parse = head
             return 0
         if size == 126:
@@ -122,7 +122,7 @@ class WebSocketFrameReader:
             size = p[start + 7] << 16 | p[start + 8] << 8 | p[start + 9]
         if size > MAX_MESSAGE_BYTES:
             return self._fail(CLOSE_MESSAGE_TOO_BIG)
-        if left < head + size:
+        if available < head + size:
             self.min_bytes_for_next_parse = head + size
             return 0
         payload = _unmask_payload(

@@ -113,7 +113,7 @@ cdef class TransactionLayer:
     @cython.locals(user=TransactionUser)
     cdef _report_failure(self, Transaction transaction, int action, double now)
     cpdef abandon_transaction(self, Transaction transaction)
-    @cython.locals(machine=int, matching=TransactionTable)
+    @cython.locals(machine=int, table=TransactionTable)
     cdef _clean_up(self, Transaction transaction)
     @cython.locals(user=TransactionUser)
     cdef _detach_transaction_user(self, Transaction transaction)

@@ -170,8 +170,8 @@ class Transaction(TransactionEntry):
             if self.transaction_user is not None:
                 self.transaction_user.on_timer(timer - STIMULUS_COUNT, now)
         elif self.state != STATE_TERMINATED:
-            driven = self.layer.run_transition(self, timer, None, now)
-            if driven and timer == RETRANSMIT_TIMER_FIRED and self.machine >= SERVER_INVITE:
+            has_transition = self.layer.run_transition(self, timer, None, now)
+            if has_transition and timer == RETRANSMIT_TIMER_FIRED and self.machine >= SERVER_INVITE:
                 self.layer.stats[STAT_RESPONSE_RESENT] += 1
 
     def start_user_timer(self, now: float, duration: float, timer: int) -> None:
@@ -554,10 +554,10 @@ class TransactionLayer:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.machine
         if transaction.state == STATE_TERMINATED:
-            matching = (
+            table = (
                 self.client_transactions if machine < SERVER_INVITE else self.server_transactions
             )
-            matching.remove(transaction)
+            table.remove(transaction)
             self.capacity_slots_used -= transaction.capacity_slots_used
             transaction.capacity_slots_used = 0
             self._detach_transaction_user(transaction)

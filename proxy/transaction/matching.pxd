@@ -15,9 +15,9 @@ cdef extern from "Python.h":
 cdef extern from *:
     void __builtin_prefetch(const void *) noexcept
 
-cdef inline void prefetch_bucket(list places, Py_ssize_t offset) noexcept:
+cdef inline void prefetch_bucket(list buckets, Py_ssize_t offset) noexcept:
     """Prefetch a hash bucket into the CPU cache."""
-    __builtin_prefetch(&(<PyListObject *>places).ob_item[offset])
+    __builtin_prefetch(&(<PyListObject *>buckets).ob_item[offset])
 
 cdef int OWN_VIA_BRANCH_BYTES, MAGIC_COOKIE_BYTES
 cdef unsigned long long HASH_MULTIPLIER
@@ -43,13 +43,13 @@ cdef class TransactionTable:
     cdef bint is_keyed_by_own_via_branch
     cpdef Py_hash_t hash_key(self, bytes key) except? -1
     cpdef prefetch(self, bytes key)
-    @cython.locals(mark=Py_hash_t, entry=TransactionEntry)
+    @cython.locals(key_hash=Py_hash_t, entry=TransactionEntry)
     cpdef TransactionEntry find(self, str method, bytes key)
-    @cython.locals(mark=Py_hash_t)
+    @cython.locals(key_hash=Py_hash_t)
     cpdef add(self, str method, bytes key, TransactionEntry entry)
-    @cython.locals(bucket_index=Py_hash_t, other=TransactionEntry)
+    @cython.locals(bucket_index=Py_hash_t, previous=TransactionEntry)
     cpdef remove(self, TransactionEntry entry)
-    @cython.locals(entry=TransactionEntry, found=list)
+    @cython.locals(entry=TransactionEntry, entries=list)
     cpdef list all_entries(self)
     @cython.locals(entry=TransactionEntry)
     cpdef list list_by_method(self, str method)

@@ -13,7 +13,7 @@ from proxy.transaction.timers import TimerOwner
 if not cython.compiled:
     from proxy.sip.grammar import slice_equals
 
-    def prefetch_bucket(places: list[TransactionEntry | None], offset: int) -> None:
+    def prefetch_bucket(buckets: list[TransactionEntry | None], offset: int) -> None:
         """Prefetch a hash bucket into the CPU cache. Does nothing in pure Python."""
 
     def hash_random_bytes(key: bytes, offset: int) -> int:
@@ -72,10 +72,10 @@ class TransactionTable:
 
     def find(self, method: str, key: bytes) -> Any:
         """Return the most recently added transaction with this method and key, or None."""
-        mark = self.hash_key(key)
-        entry = self.buckets[mark & self.bucket_mask]
+        key_hash = self.hash_key(key)
+        entry = self.buckets[key_hash & self.bucket_mask]
         while entry is not None:
-            if entry.key_hash == mark and entry.method == method and entry.key == key:
+            if entry.key_hash == key_hash and entry.method == method and entry.key == key:
                 return entry
             entry = entry.next_in_bucket
         return None
@@ -84,34 +84,34 @@ class TransactionTable:
         """Add a transaction under this method and key."""
         entry.method = method
         entry.key = key
-        entry.key_hash = mark = self.hash_key(key)
-        entry.next_in_bucket = self.buckets[mark & self.bucket_mask]
-        self.buckets[mark & self.bucket_mask] = entry
+        entry.key_hash = key_hash = self.hash_key(key)
+        entry.next_in_bucket = self.buckets[key_hash & self.bucket_mask]
+        self.buckets[key_hash & self.bucket_mask] = entry
         self.count += 1
 
     def remove(self, entry: TransactionEntry) -> None:
         """Remove a transaction if it is in the table."""
         bucket_index = entry.key_hash & self.bucket_mask
-        other = self.buckets[bucket_index]
-        if other is entry:
+        previous = self.buckets[bucket_index]
+        if previous is entry:
             self.buckets[bucket_index] = entry.next_in_bucket
         else:
-            while other is not None and other.next_in_bucket is not entry:
-                other = other.next_in_bucket
-            if other is None:
+            while previous is not None and previous.next_in_bucket is not entry:
+                previous = previous.next_in_bucket
+            if previous is None:
                 return
-            other.next_in_bucket = entry.next_in_bucket
+            previous.next_in_bucket = entry.next_in_bucket
         entry.next_in_bucket = None
         self.count -= 1
 
     def all_entries(self) -> list[Any]:
         """Return a list of all transactions in the table."""
-        found = []
+        entries = []
         for entry in self.buckets:
             while entry is not None:
-                found.append(entry)
+                entries.append(entry)
                 entry = entry.next_in_bucket
-        return found
+        return entries
 
     def list_by_method(self, method: str) -> list[Any]:
         """Return a list of all transactions with this method."""
