@@ -17,7 +17,7 @@ ALGORITHM_IDS_BY_NAME: Final = {name: number for number, name in enumerate(ALGOR
 
 def rate_limit_algorithm_id(name: str) -> int:
     """Return the ID of a rate limit algorithm by case-insensitive name, or raise ValueError."""
-    number = ALGORITHM_IDS_BY_NAME.get(name.upper())
-    if number is None:
+    algorithm_id = ALGORITHM_IDS_BY_NAME.get(name.upper())
+    if algorithm_id is None:
         raise ValueError(f"unknown algorithm {name}: use one of {', '.join(ALGORITHM_IDS_BY_NAME)}")
-    return number
+    return algorithm_id

@@ -34,14 +34,14 @@ cdef class LoadShedder:
     cdef long long request_counts_by_kind[6]
     cdef double smoothed_load_by_kind[6]
     cpdef apply_settings(self, object rules)
-    cpdef observe_queue_delay(self, double oldest_age_s, double standing_delay_s, double now)
-    cpdef set_age_cutoffs(self, double oldest_age_s, double standing_delay_s, long long now_ns)
+    cpdef observe_queue_delay(self, double oldest_age_s, double queue_delay_s, double now)
+    cpdef set_age_cutoffs(self, double oldest_age_s, double queue_delay_s, long long now_ns)
     cpdef classify_message_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
     cpdef _update_shed_fraction(self, double now)
-    @cython.locals(granted=double, drop_fraction=double)
+    @cython.locals(reject_budget=double, drop_fraction=double)
     cdef _update_drop_fraction(self, double elapsed_s)
-    @cython.locals(total=double, left=double, load=double, part=double, kind=int)
+    @cython.locals(total=double, load_to_shed=double, load=double, fraction=double, kind=int)
     cdef _update_thresholds(self)
     @cython.locals(high_bits=int, threshold=int)
     cpdef int decide_admission(self, int request_kind, unsigned int request_hash) except -1

@@ -149,28 +149,28 @@ class LoadShedder:
         self.max_reject_rate = rules.max_reject_rate
         self.retry_after = rules.retry_after
 
-    def observe_queue_delay(self, oldest_age_s: float, standing_delay_s: float, now: float) -> None:
+    def observe_queue_delay(self, oldest_age_s: float, queue_delay_s: float, now: float) -> None:
         """Report the queueing delays of one event loop iteration to the overload controller.
 
         The controller periodically uses these delays to recompute how much load to shed.
-        `oldest_age_s` is the age of the oldest message. `standing_delay_s` is the age of the oldest
+        `oldest_age_s` is the age of the oldest message. `queue_delay_s` is the age of the oldest
         message in a queue that the iteration could not empty.
         """
-        if standing_delay_s < self._min_queue_delay_s:
-            self._min_queue_delay_s = standing_delay_s
+        if queue_delay_s < self._min_queue_delay_s:
+            self._min_queue_delay_s = queue_delay_s
         if now >= self._updated_at + CONTROLLER_UPDATE_INTERVAL_S:
             self._update_shed_fraction(now)
         self.is_shedding = (
             self.shed_fraction > 0
-            or standing_delay_s > self.target_delay
+            or queue_delay_s > self.target_delay
             or oldest_age_s > self.stale_after
         )
 
-    def set_age_cutoffs(self, oldest_age_s: float, standing_delay_s: float, now_ns: int) -> None:
+    def set_age_cutoffs(self, oldest_age_s: float, queue_delay_s: float, now_ns: int) -> None:
         """Compute the arrival times before which queued messages count as too old to be served.
 
         The cutoffs apply to the current event loop iteration. `oldest_age_s` is the age of the
-        oldest message. `standing_delay_s` is the age of the oldest message in a queue that could
+        oldest message. `queue_delay_s` is the age of the oldest message in a queue that could
         not be emptied.
         """
         self.is_too_old_to_serve = self.is_too_old_to_reject = False
@@ -178,10 +178,7 @@ class LoadShedder:
             now_ns - int(self.stale_after * 1e9) if oldest_age_s > self.stale_after else 0
         )
         self.oldest_arrival_to_serve_ns = self.oldest_arrival_to_reject_ns
-        if (
-            self.shed_fraction > 0
-            and standing_delay_s > MAX_AGE_IN_TARGET_DELAYS * self.target_delay
-        ):
+        if self.shed_fraction > 0 and queue_delay_s > MAX_AGE_IN_TARGET_DELAYS * self.target_delay:
             self.oldest_arrival_to_serve_ns = now_ns - int(
                 MAX_AGE_IN_TARGET_DELAYS * self.target_delay * 1e9
             )
@@ -221,9 +218,11 @@ class LoadShedder:
         """Compute the fraction of rejected requests that get no 503, to respect the maximum 503
         rate.
         """
-        granted = self.max_reject_rate * elapsed_s
+        reject_budget = self.max_reject_rate * elapsed_s
         drop_fraction = (
-            1.0 - granted / self.shed_request_count if self.shed_request_count > granted else 0.0
+            1.0 - reject_budget / self.shed_request_count
+            if self.shed_request_count > reject_budget
+            else 0.0
         )
         self.silent_drop_fraction = (
             (self.silent_drop_fraction + drop_fraction) / 2 if drop_fraction else 0.0
@@ -244,17 +243,17 @@ class LoadShedder:
             ) / 2
             self.request_counts_by_kind[kind] = 0
             total += self.smoothed_load_by_kind[kind]
-        left = self.shed_fraction * total
-        for rank in _REQUEST_KINDS_BY_PRIORITY:
+        load_to_shed = self.shed_fraction * total
+        for kinds in _REQUEST_KINDS_BY_PRIORITY:
             load = 0.0
-            for kind in rank:
+            for kind in kinds:
                 load += self.smoothed_load_by_kind[kind]
-            part = 0.0
-            if left > 0:
-                part = 1.0 if left >= load else left / load
-            for kind in rank:
-                self.shed_thresholds_by_kind[kind] = int(part * _SHEDDING_HASH_RANGE)
-            left -= load
+            fraction = 0.0
+            if load_to_shed > 0:
+                fraction = 1.0 if load_to_shed >= load else load_to_shed / load
+            for kind in kinds:
+                self.shed_thresholds_by_kind[kind] = int(fraction * _SHEDDING_HASH_RANGE)
+            load_to_shed -= load
 
     def decide_admission(self, request_kind: int, request_hash: int) -> int:
         """Decide whether a new request is processed, rejected with 503 or silently dropped.

@@ -54,7 +54,7 @@ class ScriptRecordCodec(RecordCodec):
         it.
         """
         record = decode(body)
-        ends_ms = record.expires_at_ms
-        if ends_ms == NEVER_EXPIRES and record.newest_version < tombstone_cutoff:
-            ends_ms = record.latest_expiry_ms(0)
-        return None if ends_ms + 1_000 * grace_s <= 1_000 * now_s else body
+        expires_at_ms = record.expires_at_ms
+        if expires_at_ms == NEVER_EXPIRES and record.newest_version < tombstone_cutoff:
+            expires_at_ms = record.latest_expiry_ms(0)
+        return None if expires_at_ms + 1_000 * grace_s <= 1_000 * now_s else body

@@ -20,7 +20,7 @@ cdef class ScriptTableRecord:
     cdef readonly tuple deleted_up_to_version, node_values
     cdef readonly unsigned long long tombstone_expires_at_ms
     @cython.locals(part=PerNodeValue)
-    cpdef unsigned long long latest_expiry_ms(self, unsigned long long at_least_ms) except? 0
+    cpdef unsigned long long latest_expiry_ms(self, unsigned long long latest_ms) except? 0
     @cython.locals(live=list, part=PerNodeValue, total=object)
     cpdef object value(self, unsigned long long now_ms)
     @cython.locals(part=PerNodeValue)
@@ -32,7 +32,7 @@ cdef class ScriptTableRecord:
     @cython.locals(part=PerNodeValue, until_ms="unsigned long long")
     cpdef ScriptTableRecord as_tombstone(self, tuple node_version, unsigned long long now_ms)
     @cython.locals(
-        live=list, part=PerNodeValue, own=PerNodeValue, shared_ends_ms="unsigned long long"
+        live=list, part=PerNodeValue, own_part=PerNodeValue, shared_expiry_ms="unsigned long long"
     )
     cpdef ScriptTableRecord incremented(
         self, object amount, unsigned long long expires_at_ms, tuple node_version,
@@ -46,7 +46,9 @@ cdef object _int_or_zero(object value)
 @cython.locals(size=Py_ssize_t, part=PerNodeValue, body=bytearray, p="unsigned char *",
                offset=Py_ssize_t, text=bytes)
 cpdef bytes encode(ScriptTableRecord record)
-@cython.locals(p="const unsigned char *", cut=tuple, before=tuple, created=tuple, parts=list,
-               offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, size=Py_ssize_t)
+@cython.locals(
+    p="const unsigned char *", deleted_up_to=tuple, previous=tuple, created=tuple, parts=list,
+    offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, size=Py_ssize_t,
+)
 cpdef ScriptTableRecord decode(bytes body)
 cdef object _to_signed_64(unsigned long long unsigned)

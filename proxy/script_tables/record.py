@@ -146,13 +146,13 @@ class ScriptTableRecord:
         """
         return self.latest_expiry_ms(self.tombstone_expires_at_ms)
 
-    def latest_expiry_ms(self, at_least_ms: int) -> int:
+    def latest_expiry_ms(self, latest_ms: int) -> int:
         """Return the latest expiry time in ms among the values that nodes have written to this
-        record, or `at_least_ms` if that is later.
+        record, or `latest_ms` if that is later.
         """
         for part in self.node_values:
-            at_least_ms = max(at_least_ms, part.expires_at_ms)
-        return at_least_ms
+            latest_ms = max(latest_ms, part.expires_at_ms)
+        return latest_ms
 
     def value(self, now_ms: int) -> TableValue | None:
         """Return the record's current value, or None if it was removed or has expired.
@@ -225,21 +225,22 @@ class ScriptTableRecord:
             return self.with_value(
                 _check_integer_range(int(part.value) + amount), expires_at_ms, node_version, now_ms
             )
-        own, shared_ends_ms = None, 0
+        own_part, shared_expiry_ms = None, 0
         for part in live:
             if isinstance(part.value, int):
-                shared_ends_ms = max(shared_ends_ms, part.expires_at_ms)
+                shared_expiry_ms = max(shared_expiry_ms, part.expires_at_ms)
                 if part.created_version[1] == node_version[1]:
-                    own = part
-        if shared_ends_ms and not reset_expiry:
-            expires_at_ms = shared_ends_ms if own is None else own.expires_at_ms
-        if own is None:
+                    own_part = part
+        if shared_expiry_ms and not reset_expiry:
+            expires_at_ms = shared_expiry_ms if own_part is None else own_part.expires_at_ms
+        if own_part is None:
             return self._with_node_value(
                 PerNodeValue(node_version, 1, expires_at_ms, _check_integer_range(amount)), live
             )
-        total = _check_integer_range(_int_or_zero(own.value) + amount)
+        total = _check_integer_range(_int_or_zero(own_part.value) + amount)
         return self._with_node_value(
-            PerNodeValue(own.created_version, own.change_count + 1, expires_at_ms, total), live
+            PerNodeValue(own_part.created_version, own_part.change_count + 1, expires_at_ms, total),
+            live,
         )
 
     def _with_node_value(
@@ -250,31 +251,33 @@ class ScriptTableRecord:
         `live_parts` are the record's unexpired values. An expired value is dropped if it was
         created before all of those and before `new_part`.
         """
-        first, cut = new_part.created_version, self.deleted_up_to_version
+        first_version, deleted_up_to = new_part.created_version, self.deleted_up_to_version
         for part in live_parts:
-            first = min(first, part.created_version)
+            first_version = min(first_version, part.created_version)
         parts = {new_part.created_version: new_part}
         for part in self.node_values:
-            if part.created_version < first:
-                cut = max(cut, part.created_version)
+            if part.created_version < first_version:
+                deleted_up_to = max(deleted_up_to, part.created_version)
             elif part.created_version != new_part.created_version:
                 parts[part.created_version] = part
         new_parts = _sorted_node_values(parts) if len(parts) > 1 else (new_part,)
-        return ScriptTableRecord(cut, self.tombstone_expires_at_ms, new_parts)
+        return ScriptTableRecord(deleted_up_to, self.tombstone_expires_at_ms, new_parts)
 
     def merged_with(self, other: ScriptTableRecord) -> ScriptTableRecord:
         """Return the merge of this record with another node's copy."""
-        cut = max(self.deleted_up_to_version, other.deleted_up_to_version)
+        deleted_up_to = max(self.deleted_up_to_version, other.deleted_up_to_version)
         parts = {
-            part.created_version: part for part in self.node_values if part.created_version > cut
+            part.created_version: part
+            for part in self.node_values
+            if part.created_version > deleted_up_to
         }
         for part in other.node_values:
-            if part.created_version > cut:
+            if part.created_version > deleted_up_to:
                 parts[part.created_version] = max(
                     parts.get(part.created_version, part), part, key=_node_value_merge_key
                 )
         return ScriptTableRecord(
-            cut,
+            deleted_up_to,
             max(self.tombstone_expires_at_ms, other.tombstone_expires_at_ms),
             _sorted_node_values(parts),
         )
@@ -334,7 +337,7 @@ def decode(body: bytes) -> ScriptTableRecord:
     if len(body) < _RECORD_HEADER_BYTES:
         raise CorruptRecord("a table record is too short")
     p = body
-    cut = before = (get_u64(p, 0), get_u16(p, 8))
+    deleted_up_to = previous = (get_u64(p, 0), get_u16(p, 8))
     parts: list[PerNodeValue] = []
     offset = _RECORD_HEADER_BYTES
     for _ in range(get_u16(p, 10)):
@@ -343,7 +346,7 @@ def decode(body: bytes) -> ScriptTableRecord:
             raise CorruptRecord("a table record is truncated")
         created, size = (get_u64(p, offset), get_u16(p, offset + 8)), get_u16(p, offset + 10)
         end = start + (_NUMBER_BYTES if size == _INTEGER_VALUE_MARKER else size)
-        if end > len(body) or created <= before or not created[1]:
+        if end > len(body) or created <= previous or not created[1]:
             raise CorruptRecord("a table record has an invalid part")
         if end - start > MAX_SCRIPT_TABLE_VALUE_BYTES:
             raise CorruptRecord("a table record has a string that is too long")
@@ -353,8 +356,8 @@ def decode(body: bytes) -> ScriptTableRecord:
             else slice_bytes(body, start, end)
         )
         parts.append(PerNodeValue(created, get_u32(p, offset + 12), get_u64(p, offset + 16), value))
-        offset, before = end, created
-    return ScriptTableRecord(cut, get_u64(p, 12), tuple(parts))
+        offset, previous = end, created
+    return ScriptTableRecord(deleted_up_to, get_u64(p, 12), tuple(parts))
 
 
 def _to_signed_64(unsigned: int) -> TableValue:

@@ -104,9 +104,10 @@ class ScriptTable:
     def set(self, key: StrOrBytes, value: StrOrBytes | int, seconds: float | None = None) -> None:
         """Store a text or an integer; `seconds` overrides the table's default lifetime."""
         now_ms = self._context.now_ms()
-        stored_value, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
+        stored_value, expires_at_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
         self._update_record(
-            key, lambda record, mark: record.with_value(stored_value, ends_ms, mark, now_ms)
+            key,
+            lambda record, version: record.with_value(stored_value, expires_at_ms, version, now_ms),
         )
 
     def setdefault(
@@ -114,27 +115,36 @@ class ScriptTable:
     ) -> TableValue:
         """Return the value of `key`, first storing `value` if absent; atomic across workers."""
         now_ms = self._context.now_ms()
-        stored_value, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
+        stored_value, expires_at_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
 
-        def keep(record: ScriptTableRecord, mark: VersionAndNodeId) -> ScriptTableRecord:
-            is_there = record.value(now_ms) is not None
-            return record if is_there else record.with_value(stored_value, ends_ms, mark, now_ms)
+        def set_if_missing(
+            record: ScriptTableRecord, version: VersionAndNodeId
+        ) -> ScriptTableRecord:
+            exists = record.value(now_ms) is not None
+            return (
+                record
+                if exists
+                else record.with_value(stored_value, expires_at_ms, version, now_ms)
+            )
 
-        found = self._update_record(key, keep).value(now_ms)
-        return stored_value if found is None else found
+        stored = self._update_record(key, set_if_missing).value(now_ms)
+        return stored_value if stored is None else stored
 
     def increment(self, key: StrOrBytes, by: int = 1, seconds: float | None = None) -> int:
         """Add `by` to a counter and return the result.
 
         An existing counter keeps its expiry, unless `seconds` restarts it for this node's count.
         """
-        by, restarts = _validate_number(by), seconds is not None
+        by, reset_expiry = _validate_number(by), seconds is not None
         now_ms = self._context.now_ms()
-        ends_ms = self._expiry_ms(seconds, now_ms)
-        done = self._update_record(
-            key, lambda record, mark: record.incremented(by, ends_ms, mark, now_ms, restarts)
+        expires_at_ms = self._expiry_ms(seconds, now_ms)
+        updated = self._update_record(
+            key,
+            lambda record, version: record.incremented(
+                by, expires_at_ms, version, now_ms, reset_expiry
+            ),
         )
-        value = done.value(now_ms)
+        value = updated.value(now_ms)
         return value if isinstance(value, int) else by
 
     def remove(self, key: StrOrBytes) -> bool:
@@ -142,11 +152,11 @@ class ScriptTable:
         now_ms = self._context.now_ms()
         record_parts: list[PerNodeValue] = []
 
-        def without(record: ScriptTableRecord, mark: VersionAndNodeId) -> ScriptTableRecord:
+        def to_tombstone(record: ScriptTableRecord, version: VersionAndNodeId) -> ScriptTableRecord:
             record_parts[:] = record.unexpired_node_values(now_ms)
-            return record.as_tombstone(mark, now_ms) if record_parts else record
+            return record.as_tombstone(version, now_ms) if record_parts else record
 
-        self._update_record(key, without)
+        self._update_record(key, to_tombstone)
         return len(record_parts) > 0
 
     def _expiry_ms(self, seconds: float | None, now_ms: int) -> int:
@@ -180,20 +190,25 @@ class ScriptTable:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body = self.records.read(name)
             commit_stamp = self.records.last_read_commit_stamp
-            before = decode_or_empty(body)
-            version = writer.clock.next_version(writer.now_ms(), before.newest_version)
-            after = update(before, (version, writer.node))
-            if after is before:
-                return before
+            old_record = decode_or_empty(body)
+            version = writer.clock.next_version(writer.now_ms(), old_record.newest_version)
+            new_record = update(old_record, (version, writer.node))
+            if new_record is old_record:
+                return old_record
             try:
                 if _commit_decoded_record(
-                    self.records, name, commit_stamp, after, encode(after), writer.counters
+                    self.records,
+                    name,
+                    commit_stamp,
+                    new_record,
+                    encode(new_record),
+                    writer.counters,
                 ):
-                    return after
+                    return new_record
             except LockTimeout:
                 break
         writer.counters.add(LOCK_TIMEOUTS, 1)
-        return after
+        return new_record
 
 
 def decode_or_empty(body: bytes | None) -> ScriptTableRecord:
@@ -263,8 +278,8 @@ def _commit_decoded_record(
     """
     due_ms = record.latest_expiry_ms(record.tombstone_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
-        asked_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_DELAY_MS
-        due_ms = record.latest_expiry_ms(asked_ms)
+        check_at_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_DELAY_MS
+        due_ms = record.latest_expiry_ms(check_at_ms)
     for _ in range(MAX_EVICTIONS_PER_WRITE):
         try:
             return records.commit(
@@ -288,7 +303,7 @@ def delete_expired_records(
     records and tombstones are kept. The callback `between_batches` is called after each batch of
     records.
     """
-    me, grace_s, before = cutoffs
+    local_node, grace_s, tombstone_cutoff = cutoffs
     for names in iter_batches(
         partial(records.scan_expired, now_ms - 1_000 * grace_s), SWEEP_BATCH_SIZE
     ):
@@ -299,7 +314,7 @@ def delete_expired_records(
             if not SCRIPT_RECORD_CODEC.is_valid_body(
                 body
             ) or not SCRIPT_RECORD_CODEC.remove_expired_parts(
-                body, me, now_ms // 1_000, grace_s, before
+                body, local_node, now_ms // 1_000, grace_s, tombstone_cutoff
             ):
                 records.commit(name, commit_stamp, None, 0, 0)
         between_batches()

@@ -26,10 +26,10 @@ cdef extern from *:
     #include <time.h>
     #include <unistd.h>
 
-    static int64_t shm_crash_in = 0;
+    static int64_t shm_stores_until_crash = 0;
 
     static inline void CRASHPOINT(void) {
-        if (__builtin_expect(shm_crash_in != 0, 0) && --shm_crash_in == 0) {
+        if (__builtin_expect(shm_stores_until_crash != 0, 0) && --shm_stores_until_crash == 0) {
             kill(getpid(), SIGKILL);
             for (;;) pause();
         }
@@ -37,24 +37,24 @@ cdef extern from *:
 
     #define SHM_LOAD(p) __atomic_load_n((p), __ATOMIC_ACQUIRE)
     #define SHM_STORE(p, v) (CRASHPOINT(), __atomic_store_n((p), (v), __ATOMIC_RELEASE))
-    #define SHM_CLAIM(p, v) (CRASHPOINT(), __atomic_fetch_add((p), (v), __ATOMIC_ACQ_REL))
+    #define SHM_FETCH_ADD(p, v) (CRASHPOINT(), __atomic_fetch_add((p), (v), __ATOMIC_ACQ_REL))
     #define SHM_FENCE_ACQUIRE() __atomic_thread_fence(__ATOMIC_ACQUIRE)
-    #define SHM_WARM(p) __builtin_prefetch(p)
+    #define SHM_PREFETCH(p) __builtin_prefetch(p)
     #define SHM_FENCE() __atomic_thread_fence(__ATOMIC_SEQ_CST)
 
-    static inline int shm_swap_u32(uint32_t *p, uint32_t expected, uint32_t value) {
+    static inline int shm_compare_swap_u32(uint32_t *p, uint32_t expected, uint32_t value) {
         CRASHPOINT();
         return __atomic_compare_exchange_n(p, &expected, value, 0, __ATOMIC_ACQ_REL,
                                            __ATOMIC_ACQUIRE);
     }
 
-    static inline int shm_swap_u64(uint64_t *p, uint64_t expected, uint64_t value) {
+    static inline int shm_compare_swap_u64(uint64_t *p, uint64_t expected, uint64_t value) {
         CRASHPOINT();
         return __atomic_compare_exchange_n(p, &expected, value, 0, __ATOMIC_SEQ_CST,
                                            __ATOMIC_SEQ_CST);
     }
 
-    static inline uint64_t shm_sum_fresh(uint64_t *p, size_t words, uint32_t oldest,
+    static inline uint64_t shm_sum_recent(uint64_t *p, size_t words, uint32_t oldest,
                                          uint32_t span) {
         uint64_t sum = 0;
         for (size_t i = 0; i < words; i++) {
@@ -66,42 +66,52 @@ cdef extern from *:
 
     static inline void shm_put(unsigned char *to, const void *from, size_t length) {
         CRASHPOINT();
-        if (__builtin_expect(shm_crash_in != 0, 0)) {
+        if (__builtin_expect(shm_stores_until_crash != 0, 0)) {
             memcpy(to, from, length / 2);
             CRASHPOINT();
         }
         memcpy(to, from, length);
     }
 
-    static inline uint64_t shm_read64(const unsigned char *p) { uint64_t v; memcpy(&v, p, 8); return
-    v; } static inline uint64_t shm_read32(const unsigned char *p) { uint32_t v; memcpy(&v, p, 4);
-    return v; } static inline uint64_t shm_mix(uint64_t a, uint64_t b) {
+    static inline uint64_t shm_read64(const unsigned char *p) {
+        uint64_t value;
+        memcpy(&value, p, 8);
+        return value;
+    }
+
+    static inline uint64_t shm_read32(const unsigned char *p) {
+        uint32_t value;
+        memcpy(&value, p, 4);
+        return value;
+    }
+
+    static inline uint64_t shm_mix(uint64_t a, uint64_t b) {
         __uint128_t product = (__uint128_t)a * b;
         return (uint64_t)product ^ (uint64_t)(product >> 64);
     }
 
-    /* The construction of wyhash: 16 bytes per multiplication, the tail read overlapping. */
+    /* Hash like wyhash: 16 bytes per multiplication, with overlapping reads for the tail. */
     static uint64_t shm_fold(const unsigned char *p, size_t length, uint64_t seed) {
         const uint64_t k0 = 0xa0761d6478bd642fULL, k1 = 0xe7037ed1a0b428dbULL;
         const uint64_t k2 = 0x8ebc6af09c88c6e3ULL;
         uint64_t a = 0, b = 0;
-        size_t left = length;
+        size_t remaining = length;
         seed ^= k0;
-        for (; left > 16; left -= 16, p += 16)
+        for (; remaining > 16; remaining -= 16, p += 16)
             seed = shm_mix(shm_read64(p) ^ k1, shm_read64(p + 8) ^ seed);
-        if (left >= 8) {
+        if (remaining >= 8) {
             a = shm_read64(p);
-            b = shm_read64(p + left - 8);
-        } else if (left >= 4) {
+            b = shm_read64(p + remaining - 8);
+        } else if (remaining >= 4) {
             a = shm_read32(p);
-            b = shm_read32(p + left - 4);
-        } else if (left > 0) {
-            a = ((uint64_t)p[0] << 16) | ((uint64_t)p[left >> 1] << 8) | p[left - 1];
+            b = shm_read32(p + remaining - 4);
+        } else if (remaining > 0) {
+            a = ((uint64_t)p[0] << 16) | ((uint64_t)p[remaining >> 1] << 8) | p[remaining - 1];
         }
         return shm_mix(k2 ^ length, shm_mix(a ^ k1, b ^ seed));
     }
 
-    static int shm_make_lock(void *at) {
+    static int shm_init_lock(void *at) {
         pthread_mutexattr_t attributes;
         int error = pthread_mutexattr_init(&attributes);
         if (error) return error;
@@ -113,17 +123,17 @@ cdef extern from *:
     }
 
     static int shm_lock(void *at, int64_t wait_ns) {
-        struct timespec until;
+        struct timespec deadline;
         int error = pthread_mutex_trylock((pthread_mutex_t *)at);
         for (int spin = 0; error == EBUSY && spin < 64; spin++) {
             for (int i = 0; i < 16; i++) __asm__ __volatile__("" ::: "memory");
             error = pthread_mutex_trylock((pthread_mutex_t *)at);
         }
         if (error == EBUSY && wait_ns > 0) {
-            clock_gettime(CLOCK_MONOTONIC, &until);
-            until.tv_sec += (until.tv_nsec + wait_ns) / 1000000000;
-            until.tv_nsec = (until.tv_nsec + wait_ns) % 1000000000;
-            error = pthread_mutex_clocklock((pthread_mutex_t *)at, CLOCK_MONOTONIC, &until);
+            clock_gettime(CLOCK_MONOTONIC, &deadline);
+            deadline.tv_sec += (deadline.tv_nsec + wait_ns) / 1000000000;
+            deadline.tv_nsec = (deadline.tv_nsec + wait_ns) % 1000000000;
+            error = pthread_mutex_clocklock((pthread_mutex_t *)at, CLOCK_MONOTONIC, &deadline);
         }
         CRASHPOINT();
         return error;
@@ -143,13 +153,15 @@ cdef extern from *:
         return error;
     }
 
-    static int shm_adopt(void *at) { CRASHPOINT(); return pthread_mutex_consistent((pthread_mutex_t
-    *)at); }
+    static int shm_mark_consistent(void *at) {
+        CRASHPOINT();
+        return pthread_mutex_consistent((pthread_mutex_t *)at);
+    }
 
-    /* Where the next byte lies that was ever written; the rest of the file holds zeros. */
-    static size_t shm_next_written(int fd, size_t at, size_t size) {
-        off_t found = lseek(fd, (off_t)at, SEEK_DATA);
-        if (found >= 0) return (size_t)found;
+    /* Return the offset of the next data in the file, skipping holes, which contain zeros. */
+    static size_t shm_next_data_offset(int fd, size_t at, size_t size) {
+        off_t data_offset = lseek(fd, (off_t)at, SEEK_DATA);
+        if (data_offset >= 0) return (size_t)data_offset;
         return errno == ENXIO ? size : at;
     }
 
@@ -162,37 +174,37 @@ cdef extern from *:
             posix_fadvise(fd, (off_t)at, 128 << 10, POSIX_FADV_WILLNEED);
     }
 
-    enum { SHM_CREATE, SHM_OWN, SHM_JOIN, SHM_PEEK, SHM_ANONYMOUS, SHM_INHERIT };
+    enum { SHM_CREATE, SHM_EXCLUSIVE, SHM_SHARED, SHM_PRIVATE, SHM_ANONYMOUS, SHM_INHERIT };
 
-    /* What another program has handed over is mapped by a duplicate of its descriptor. */
-    static int shm_descriptor(const char *path, int mode, int handed) {
+    /* Open the file to map. For an inherited file, duplicate its descriptor. */
+    static int shm_open_descriptor(const char *path, int mode, int inherited_fd) {
         int flags = O_RDWR | O_CLOEXEC | (mode == SHM_CREATE ? O_CREAT | O_EXCL : 0);
         if (mode == SHM_ANONYMOUS) return memfd_create("sipherd", MFD_CLOEXEC);
-        if (mode == SHM_INHERIT) return fcntl(handed, F_DUPFD_CLOEXEC, 3);
+        if (mode == SHM_INHERIT) return fcntl(inherited_fd, F_DUPFD_CLOEXEC, 3);
         return open(path, flags, 0600);
     }
 
-    /* 0, or errno; EWOULDBLOCK means that somebody else owns the file. */
-    static int shm_map(const char *path, int mode, int handed, size_t *size, int *descriptor,
+    /* Map a file; return 0 or errno. EWOULDBLOCK means that another process has locked it. */
+    static int shm_map(const char *path, int mode, int inherited_fd, size_t *size, int *descriptor,
                        void **base) {
         struct stat status;
         int is_new = mode == SHM_CREATE || mode == SHM_ANONYMOUS;
-        int holds = mode == SHM_CREATE || mode == SHM_OWN || mode == SHM_PEEK;
-        int error = 0, fd = shm_descriptor(path, mode, handed);
+        int takes_file_lock = mode == SHM_CREATE || mode == SHM_EXCLUSIVE || mode == SHM_PRIVATE;
+        int error = 0, fd = shm_open_descriptor(path, mode, inherited_fd);
         *base = MAP_FAILED;
         if (fd < 0) return errno;
-        if (holds && flock(fd, LOCK_EX | LOCK_NB)) error = errno;
+        if (takes_file_lock && flock(fd, LOCK_EX | LOCK_NB)) error = errno;
         if (!error && !is_new) {
             if (fstat(fd, &status)) error = errno;
             else if (!S_ISREG(status.st_mode) || status.st_size < 4096) error = EINVAL;
             else *size = (size_t)status.st_size;
         }
-        /* Without this a full tmpfs would answer a later store with SIGBUS. */
-        if (!error && mode < SHM_PEEK) error = posix_fallocate(fd, 0, (off_t)*size);
+        /* Reserve the space now; on a full tmpfs a later store would raise SIGBUS. */
+        if (!error && mode < SHM_PRIVATE) error = posix_fallocate(fd, 0, (off_t)*size);
         if (!error && mode == SHM_ANONYMOUS && ftruncate(fd, (off_t)*size)) error = errno;
         if (!error) {
             *base = mmap(NULL, *size, PROT_READ | PROT_WRITE,
-                         mode == SHM_PEEK ? MAP_PRIVATE : MAP_SHARED, fd, 0);
+                         mode == SHM_PRIVATE ? MAP_PRIVATE : MAP_SHARED, fd, 0);
             if (*base == MAP_FAILED) error = errno;
         }
         if (error) {
@@ -202,9 +214,9 @@ cdef extern from *:
         return error;
     }
     """
-    int64_t shm_crash_in
+    int64_t shm_stores_until_crash
     int EBUSY, EOWNERDEAD, ETIMEDOUT, EEXIST, EWOULDBLOCK, EINVAL, ENOSPC
-    int SHM_CREATE, SHM_OWN, SHM_JOIN, SHM_PEEK, SHM_ANONYMOUS, SHM_INHERIT
+    int SHM_CREATE, SHM_EXCLUSIVE, SHM_SHARED, SHM_PRIVATE, SHM_ANONYMOUS, SHM_INHERIT
     size_t SIZEOF_LOCK "sizeof(pthread_mutex_t)"
     uint16_t load_u16 "SHM_LOAD"(uint16_t *at) noexcept
     uint32_t load_u32 "SHM_LOAD"(uint32_t *at) noexcept
@@ -212,25 +224,25 @@ cdef extern from *:
     void store_u16 "SHM_STORE"(uint16_t *at, uint16_t value) noexcept
     void store_u32 "SHM_STORE"(uint32_t *at, uint32_t value) noexcept
     void store_u64 "SHM_STORE"(uint64_t *at, uint64_t value) noexcept
-    uint64_t SHM_CLAIM(uint64_t *at, uint64_t amount) noexcept
-    void SHM_WARM(const unsigned char *at) noexcept
+    uint64_t SHM_FETCH_ADD(uint64_t *at, uint64_t amount) noexcept
+    void SHM_PREFETCH(const unsigned char *at) noexcept
     void shm_cache_pages(int fd, size_t size) noexcept
     void SHM_FENCE() noexcept
     void SHM_FENCE_ACQUIRE() noexcept
     void CRASHPOINT() noexcept
-    int shm_swap_u32(uint32_t *at, uint32_t expected, uint32_t value) noexcept
-    int shm_swap_u64(uint64_t *at, uint64_t expected, uint64_t value) noexcept
-    uint64_t shm_sum_fresh(uint64_t *at, size_t words, uint32_t oldest, uint32_t span) noexcept
+    int shm_compare_swap_u32(uint32_t *at, uint32_t expected, uint32_t value) noexcept
+    int shm_compare_swap_u64(uint64_t *at, uint64_t expected, uint64_t value) noexcept
+    uint64_t shm_sum_recent(uint64_t *at, size_t words, uint32_t oldest, uint32_t span) noexcept
     void shm_put(unsigned char *to, const void *source, size_t length) noexcept
     uint64_t shm_fold(const unsigned char *data, size_t length, uint64_t seed) noexcept
-    int shm_make_lock(void *at) noexcept
+    int shm_init_lock(void *at) noexcept
     int shm_lock(void *at, int64_t wait_ns) noexcept
     int shm_try_lock(void *at) noexcept
     int shm_unlock(void *at) noexcept
-    int shm_adopt(void *at) noexcept
-    int shm_map(const char *path, int mode, int handed, size_t *size, int *descriptor,
+    int shm_mark_consistent(void *at) noexcept
+    int shm_map(const char *path, int mode, int inherited_fd, size_t *size, int *descriptor,
                 void **base) noexcept
-    size_t shm_next_written(int fd, size_t at, size_t size) noexcept
+    size_t shm_next_data_offset(int fd, size_t at, size_t size) noexcept
     int munmap(void *base, size_t size) noexcept
     int close_descriptor "close"(int descriptor) noexcept
 
@@ -245,17 +257,17 @@ cpdef uint64_t hash64(bytes data, uint64_t seed):
 
 
 cpdef int64_t arm_crash(int64_t stores) noexcept:
-    global shm_crash_in
-    cdef int64_t left = shm_crash_in
-    shm_crash_in = stores
-    return left
+    global shm_stores_until_crash
+    cdef int64_t remaining = shm_stores_until_crash
+    shm_stores_until_crash = stores
+    return remaining
 
 
-cdef Arena _map(str path, int mode, size_t size, int handed=-1):
+cdef Arena _map(str path, int mode, size_t size, int inherited_fd=-1):
     cdef Arena arena = Arena.__new__(Arena)
     cdef void *base
     cdef bytes name = path.encode("utf-8", "surrogateescape")
-    cdef int error = shm_map(name, mode, handed, &size, &arena.descriptor, &base)
+    cdef int error = shm_map(name, mode, inherited_fd, &size, &arena.descriptor, &base)
     if error == EEXIST:
         raise ShmError(f"{path} exists already")
     if error == EWOULDBLOCK:
@@ -288,15 +300,15 @@ cdef class Arena:
 
     @staticmethod
     def open_exclusive(str path):
-        return _map(path, SHM_OWN, 0)
+        return _map(path, SHM_EXCLUSIVE, 0)
 
     @staticmethod
     def open_shared(str path):
-        return _map(path, SHM_JOIN, 0)
+        return _map(path, SHM_SHARED, 0)
 
     @staticmethod
     def open_private(str path):
-        return _map(path, SHM_PEEK, 0)
+        return _map(path, SHM_PRIVATE, 0)
 
     @staticmethod
     def anonymous(size_t size):
@@ -358,7 +370,7 @@ cdef class Arena:
 
     cpdef int add_u64(self, size_t at, int64_t amount) except -1:
         self._check_bounds(at, 8, 8)
-        SHM_CLAIM(<uint64_t *>(self.base + at), <uint64_t>amount)
+        SHM_FETCH_ADD(<uint64_t *>(self.base + at), <uint64_t>amount)
         return 0
 
     cpdef int add_unshared_u64(self, size_t at, int64_t amount) except -1:
@@ -368,20 +380,20 @@ cdef class Arena:
 
     cpdef bint compare_swap_u32(self, size_t at, uint32_t expected, uint32_t value) except -1:
         self._check_bounds(at, 4, 4)
-        return shm_swap_u32(<uint32_t *>(self.base + at), expected, value)
+        return shm_compare_swap_u32(<uint32_t *>(self.base + at), expected, value)
 
     cpdef uint64_t fetch_add_u64(self, size_t at, uint64_t amount) except? 18446744073709551615:
         self._check_bounds(at, 8, 8)
-        return SHM_CLAIM(<uint64_t *>(self.base + at), amount)
+        return SHM_FETCH_ADD(<uint64_t *>(self.base + at), amount)
 
     cpdef bint compare_swap_u64(self, size_t at, uint64_t expected, uint64_t value) except -1:
         self._check_bounds(at, 8, 8)
-        return shm_swap_u64(<uint64_t *>(self.base + at), expected, value)
+        return shm_compare_swap_u64(<uint64_t *>(self.base + at), expected, value)
 
     cpdef uint64_t sum_recent_counts(self, size_t at, size_t words, uint32_t oldest,
                              uint32_t span) except? 0:
         self._check_bounds(at, 8 * words, 8)
-        return shm_sum_fresh(<uint64_t *>(self.base + at), words, oldest, span)
+        return shm_sum_recent(<uint64_t *>(self.base + at), words, oldest, span)
 
     cpdef bint is_unchanged(self, size_t at, uint32_t value) except -1:
         self._check_bounds(at, 4, 4)
@@ -411,7 +423,7 @@ cdef class Arena:
         return self.base[at] == 0 and memcmp(self.base + at, self.base + at + 1, length - 1) == 0
 
     def next_data_offset(self, size_t at):
-        return shm_next_written(self.descriptor, at, self.size)
+        return shm_next_data_offset(self.descriptor, at, self.size)
 
     cpdef bytes copy(self, size_t at, size_t length):
         self._check_bounds(at, length, 1)
@@ -426,7 +438,7 @@ cdef class Arena:
         cdef size_t line
         self._check_bounds(at, length, 1)
         for line in range(0, length, 64):
-            SHM_WARM(self.base + at + line)
+            SHM_PREFETCH(self.base + at + line)
         return 0
 
     cpdef uint64_t hash_range(self, size_t at, size_t length, uint64_t seed) except? 0:
@@ -436,7 +448,7 @@ cdef class Arena:
     cpdef int init_lock(self, size_t at) except -1:
         self._check_bounds(at, 48, 8)
         memset(self.base + at, 0, SIZEOF_LOCK)
-        if shm_make_lock(self.base + at):
+        if shm_init_lock(self.base + at):
             raise ShmError(f"{self.path}: this system has no robust process-shared mutex")
         return 0
 
@@ -464,7 +476,7 @@ cdef class Arena:
 
     cpdef int mark_consistent(self, size_t at) except -1:
         self._check_bounds(at, 48, 8)
-        if shm_adopt(self.base + at):
+        if shm_mark_consistent(self.base + at):
             raise ShmError(f"{self.path}: the lock at {at} cannot be adopted")
         return 0
 

@@ -20,7 +20,8 @@ cdef int _clear_pages(SharedHashTable table) except -1
 @cython.locals(page="size_t", offset="size_t", written_at="size_t")
 cdef list _list_dirty_unassigned_pages(SharedHashTable table)
 @cython.locals(
-    bucket="uint32_t", offset="size_t", link_offset="size_t", bad="int", dropped="Py_ssize_t"
+    bucket="uint32_t", offset="size_t", link_offset="size_t", chain_dropped="int",
+    dropped="Py_ssize_t",
 )
 cdef Py_ssize_t _repair_and_mark_chains(SharedHashTable table, bytearray linked_slots,
     bytearray damaged_buckets) except -1

@@ -55,9 +55,9 @@ class FileTable(SharedHashTable):
         Even the smallest file has pages for every size class. Otherwise a nearly empty table could
         have no space for its first large record.
         """
-        least = _MIN_TABLE_BYTES // max(capacity, 1)
+        min_record_bytes = _MIN_TABLE_BYTES // max(capacity, 1)
         geometry, size = layout.compute_table_geometry(
-            capacity, max(bytes_per_record or cls.EXPECTED_BYTES_PER_RECORD, least)
+            capacity, max(bytes_per_record or cls.EXPECTED_BYTES_PER_RECORD, min_record_bytes)
         )
         arena = Arena.create(path, size)
         table = cls(arena, geometry, seed)
@@ -82,8 +82,8 @@ class FileTable(SharedHashTable):
         table = open_table(cls, arena, header)
         layout.set_clean_shutdown_flag(arena, False)
         layout.set_boot_id(arena, boot_id)
-        found = _recover_table(table)
-        table.crash_recovery_result = found._replace(
+        report = _recover_table(table)
+        table.crash_recovery_result = report._replace(
             was_clean=header.was_closed_cleanly, same_boot=header.boot_id == boot_id
         )
         return table
@@ -104,8 +104,8 @@ def open_table(table_class: type[TableType], arena: Arena, header: layout.FileHe
 
     The sizes in the file header are validated first. The memory is not modified.
     """
-    planned, size = layout.compute_table_geometry(header.geometry[0], header.geometry[9])
-    layout.raise_if_header_mismatch(arena, planned != header.geometry or size != arena.size)
+    geometry, size = layout.compute_table_geometry(header.geometry[0], header.geometry[9])
+    layout.raise_if_header_mismatch(arena, geometry != header.geometry or size != arena.size)
     return table_class(arena, header.geometry, header.hash_seed)
 
 
@@ -163,15 +163,15 @@ def _list_dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
     file hole would make the kernel allocate memory for it and for the pages around it.
     """
     slabs = table.slabs
-    found = []
+    pages = []
     written_at = 0
     for page in range(slabs.page_count):
         offset = slabs.pages_offset + page * _PAGE_BYTES
         if written_at < offset:
             written_at = table.arena.next_data_offset(offset)
         if written_at < offset + _PAGE_BYTES and slabs.page_size_class(page) < 0:
-            found.append(page)
-    return found
+            pages.append(page)
+    return pages
 
 
 def _repair_and_mark_chains(
@@ -187,14 +187,14 @@ def _repair_and_mark_chains(
         link_offset = table.bucket_head_offset(bucket)
         if table.arena.u32(link_offset) == 0:
             continue
-        bad = table.repair_chain(bucket)
+        chain_dropped = table.repair_chain(bucket)
         offset = table.slabs.follow_link(link_offset)
         while offset != 0:
             linked_slots[offset >> 5] = 1
             offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
-        if bad:
-            dropped += bad
-            damaged_buckets[bucket] = 1 + min(bad, 254)
+        if chain_dropped:
+            dropped += chain_dropped
+            damaged_buckets[bucket] = 1 + min(chain_dropped, 254)
     return dropped
 
 

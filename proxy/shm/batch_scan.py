@@ -17,7 +17,7 @@ def iter_batches(
     """
     cursor = 0
     while True:
-        found, cursor = scan(cursor, batch_size)
-        yield found
+        batch, cursor = scan(cursor, batch_size)
+        yield batch
         if cursor == 0:
             return

@@ -43,7 +43,7 @@ cdef class HashChains:
     cpdef uint32_t record_checksum(self, size_t offset, size_t length) except? 0
     @cython.locals(key_length="size_t", length="size_t", size="size_t")
     cpdef bint is_valid_record(self, size_t offset, uint32_t bucket) except -1
-    @cython.locals(bucket="uint32_t", offset="size_t", records="uint32_t", units="uint64_t",
+    @cython.locals(bucket="uint32_t", offset="size_t", records="uint32_t", gauge_sum="uint64_t",
                    stripe_offset="size_t")
     cpdef int repair_stripe(self, uint32_t stripe) except -1
     @cython.locals(link_offset="size_t", offset="size_t", steps="uint32_t", dropped="int",

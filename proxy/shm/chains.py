@@ -186,7 +186,7 @@ class HashChains:
         """
         stripe_offset = self.stripes_offset + stripe * _CACHE_LINE_BYTES
         records = 0
-        units = 0
+        gauge_sum = 0
         self.arena.put_u32(
             stripe_offset + _STRIPE_EPOCH_OFFSET,
             (self.arena.u32(stripe_offset + _STRIPE_EPOCH_OFFSET) + 1) & _MASK32,
@@ -198,10 +198,10 @@ class HashChains:
             offset = self.slabs.follow_link(self.bucket_head_offset(bucket))
             while offset != 0:
                 records += 1
-                units += self.arena.u32(offset + _SLOT_GAUGE_VALUE_OFFSET)
+                gauge_sum += self.arena.u32(offset + _SLOT_GAUGE_VALUE_OFFSET)
                 offset = self.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
         self.arena.put_u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET, records)
-        self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, units)
+        self.arena.put_u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET, gauge_sum)
         if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
             self.changes.append_stripe_change(self.table_id, stripe)
         return 0

@@ -26,19 +26,19 @@ cdef class ChangeRing:
     cpdef uint64_t append_change(self, uint32_t table_id, bytes key) except? 0
     cpdef uint64_t append_stripe_change(self, uint32_t table_id, uint32_t stripe) except? 0
     @cython.locals(
-        size="size_t", units="uint64_t", attempt="int", position="uint64_t", offset="size_t",
-        held="uint64_t",
+        size="size_t", slot_count="uint64_t", attempt="int", position="uint64_t", offset="size_t",
+        slot_header="uint64_t",
     )
     cdef uint64_t _append(self, uint32_t table_id, uint32_t key_length, bytes key) except? 0
-    @cython.locals(done="Py_ssize_t", offset="size_t")
+    @cython.locals(copied="Py_ssize_t", offset="size_t")
     cdef int _write_long_key(self, uint64_t position, bytes key) except -1
     cdef uint64_t _record_lost_change(self) except? 0
-    @cython.locals(offset="size_t", word="uint64_t", table="uint32_t",
+    @cython.locals(offset="size_t", slot_header="uint64_t", table="uint32_t",
                    length="uint32_t", size="size_t", key="bytes")
     cpdef int read_entry(self, uint64_t position) except -1
-    @cython.locals(offset="size_t", held="uint64_t")
+    @cython.locals(offset="size_t", slot_header="uint64_t")
     cpdef bint skip_unpublished_entry(self, uint64_t position) except -1
-    @cython.locals(key="bytes", done="size_t")
+    @cython.locals(key="bytes", copied="size_t")
     cdef bytes _read_key(self, uint64_t position, size_t size)
     cdef size_t _ring_slot_offset(self, uint64_t position)
     cdef uint32_t _checksum(self, uint64_t position, uint32_t table_id, uint32_t key_length,

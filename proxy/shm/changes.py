@@ -138,25 +138,25 @@ class ChangeRing:
         size = len(key)
         if size > _MAX_KEY_BYTES:
             return self._record_lost_change()
-        units = ring_slots_for_key(key)
+        slot_count = ring_slots_for_key(key)
         for _attempt in range(_MAX_APPEND_ATTEMPTS):
-            position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, units)
+            position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, slot_count)
             offset = self._ring_slot_offset(position)
-            held = self.arena.u64(offset)
+            slot_header = self.arena.u64(offset)
             self.arena.put_u32(
                 offset + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table_id, key_length, key)
             )
             self.arena.put_u16(offset + _ENTRY_TABLE_ID_OFFSET, table_id)
             self.arena.put_u16(offset + _ENTRY_KEY_LENGTH_OFFSET, key_length)
-            if units == 1:
+            if slot_count == 1:
                 self.arena.put(offset + _ENTRY_KEY_OFFSET, key)
             else:
                 self._write_long_key(position, key)
-            if held >> _RING_SLOT_STATE_BITS < position and self.arena.compare_swap_u64(
-                offset, held, position << _RING_SLOT_STATE_BITS | _RING_SLOT_PUBLISHED
+            if slot_header >> _RING_SLOT_STATE_BITS < position and self.arena.compare_swap_u64(
+                offset, slot_header, position << _RING_SLOT_STATE_BITS | _RING_SLOT_PUBLISHED
             ):  # commit point
-                self.last_appended_position = position + units
-                return position + units
+                self.last_appended_position = position + slot_count
+                return position + slot_count
             if self.arena.u64(_RING_HEAD_OFFSET) > position + self.ring_slot_count:
                 break  # stalled for a whole lap; may have overwritten other entries
         return self._record_lost_change()
@@ -165,13 +165,13 @@ class ChangeRing:
         self.arena.put(
             self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET, key[:_KEY_BYTES_IN_FIRST_SLOT]
         )
-        done = _KEY_BYTES_IN_FIRST_SLOT
-        while done < len(key):
+        copied = _KEY_BYTES_IN_FIRST_SLOT
+        while copied < len(key):
             position += 1
             offset = self._ring_slot_offset(position)
-            self.arena.put(offset + 8, key[done : done + _KEY_BYTES_IN_CONTINUATION_SLOT])
+            self.arena.put(offset + 8, key[copied : copied + _KEY_BYTES_IN_CONTINUATION_SLOT])
             self.arena.put_u64(offset, position << _RING_SLOT_STATE_BITS | _RING_SLOT_CONTINUATION)
-            done += _KEY_BYTES_IN_CONTINUATION_SLOT
+            copied += _KEY_BYTES_IN_CONTINUATION_SLOT
         return 0
 
     def _record_lost_change(self) -> int:
@@ -207,15 +207,15 @@ class ChangeRing:
             if position >= self._cached_head_position:
                 return _ENTRY_NOT_YET_WRITTEN
         offset = self._ring_slot_offset(position)
-        word = self.arena.u64(offset)
-        if word >> _RING_SLOT_STATE_BITS != position:
+        slot_header = self.arena.u64(offset)
+        if slot_header >> _RING_SLOT_STATE_BITS != position:
             return (
                 _ENTRY_OVERWRITTEN
-                if word >> _RING_SLOT_STATE_BITS > position
+                if slot_header >> _RING_SLOT_STATE_BITS > position
                 else _ENTRY_NOT_YET_WRITTEN
             )
         self.next_position = position + 1
-        if word & 3 != _RING_SLOT_PUBLISHED:
+        if slot_header & 3 != _RING_SLOT_PUBLISHED:
             return _ENTRY_SKIPPED
         table = self.arena.u16(offset + _ENTRY_TABLE_ID_OFFSET)
         length = self.arena.u16(offset + _ENTRY_KEY_LENGTH_OFFSET)
@@ -243,11 +243,11 @@ class ChangeRing:
         entry again.
         """
         offset = self._ring_slot_offset(position)
-        held = self.arena.u64(offset)
-        if held >> _RING_SLOT_STATE_BITS >= position:
+        slot_header = self.arena.u64(offset)
+        if slot_header >> _RING_SLOT_STATE_BITS >= position:
             return False
         return self.arena.compare_swap_u64(
-            offset, held, position << _RING_SLOT_STATE_BITS | _RING_SLOT_SKIPPED
+            offset, slot_header, position << _RING_SLOT_STATE_BITS | _RING_SLOT_SKIPPED
         )
 
     def _read_key(self, position: int, size: int) -> bytes:
@@ -255,14 +255,14 @@ class ChangeRing:
             self._ring_slot_offset(position) + _ENTRY_KEY_OFFSET,
             min(size, _KEY_BYTES_IN_FIRST_SLOT),
         )
-        done = _KEY_BYTES_IN_FIRST_SLOT
-        while done < size:
+        copied = _KEY_BYTES_IN_FIRST_SLOT
+        while copied < size:
             position += 1
             key += self.arena.copy(
                 self._ring_slot_offset(position) + 8,
-                min(size - done, _KEY_BYTES_IN_CONTINUATION_SLOT),
+                min(size - copied, _KEY_BYTES_IN_CONTINUATION_SLOT),
             )
-            done += _KEY_BYTES_IN_CONTINUATION_SLOT
+            copied += _KEY_BYTES_IN_CONTINUATION_SLOT
         return key
 
     def _ring_slot_offset(self, position: int) -> int:

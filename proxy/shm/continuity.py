@@ -21,12 +21,12 @@ _LOSSLESS_SINCE_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 80
 
 def no_records_lost_since_ms(table: SharedHashTable) -> int:
     """Return the wall-clock ms since which a table has lost no records; 0 if unknown."""
-    second, exact = (
+    since_s, exact_ms = (
         table.arena.u64(_LOSSLESS_SINCE_S_OFFSET),
         table.arena.u64(_LOSSLESS_SINCE_MS_OFFSET),
     )
-    since: int = exact if exact // 1_000 + 1 == second else second * 1_000
-    return since
+    since_ms: int = exact_ms if exact_ms // 1_000 + 1 == since_s else since_s * 1_000
+    return since_ms
 
 
 def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
@@ -35,9 +35,9 @@ def mark_no_records_lost_since(table: SharedHashTable, now: float) -> None:
     An earlier such time is kept if the table already has one.
     """
     if no_records_lost_since_ms(table) == 0:
-        exact = int(now * 1_000)
-        table.arena.put_u64(_LOSSLESS_SINCE_MS_OFFSET, exact)
-        table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, exact // 1_000 + 1)
+        now_ms = int(now * 1_000)
+        table.arena.put_u64(_LOSSLESS_SINCE_MS_OFFSET, now_ms)
+        table.arena.put_u64(_LOSSLESS_SINCE_S_OFFSET, now_ms // 1_000 + 1)
     # older versions delete database rows that predate this and are not in the table
     table.set_legacy_timestamp(0)
 
@@ -60,10 +60,10 @@ def copy_record_loss_state(table: SharedHashTable, larger_table: SharedHashTable
     and the token stored at the last clean shutdown.
     """
     record_clean_shutdown(larger_table, *last_shutdown(table))
-    for word in (
+    for offset in (
         (_LOSSLESS_SINCE_S_OFFSET, _LOSSLESS_SINCE_MS_OFFSET) if _has_lost_no_records(table) else ()
     ):
-        larger_table.arena.put_u64(word, table.arena.u64(word))
+        larger_table.arena.put_u64(offset, table.arena.u64(offset))
 
 
 def record_clean_shutdown(table: SharedHashTable, token: int, now: int) -> None:
@@ -88,5 +88,5 @@ def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
 
 
 def _has_lost_no_records(table: SharedHashTable) -> bool:
-    loaded = table.crash_recovery_result
-    return loaded is None or ((loaded.was_clean or loaded.same_boot) and not loaded.dropped)
+    recovery = table.crash_recovery_result
+    return recovery is None or ((recovery.was_clean or recovery.same_boot) and not recovery.dropped)

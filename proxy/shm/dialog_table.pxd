@@ -18,6 +18,6 @@ cdef class DialogTable(FileTable):
     cpdef uint64_t reserve_dialog_id_block(self) except? 1
     @cython.locals(size="uint32_t")
     cpdef bytes to_opensips_id(self, bytes did, bytes call_id)
-    @cython.locals(line="size_t", units="uint64_t", early="uint64_t", active="uint64_t")
+    @cython.locals(line="size_t", gauge_sum="uint64_t", early="uint64_t", active="uint64_t")
     cpdef tuple count_early_and_active(self)
     cpdef list bucket_records(self, uint32_t hash32)

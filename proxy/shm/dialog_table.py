@@ -81,9 +81,9 @@ class DialogTable(FileTable):
             self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
-            units = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
-            early += units & _DIALOG_COUNT_MASK
-            active += units >> 16
+            gauge_sum = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
+            early += gauge_sum & _DIALOG_COUNT_MASK
+            active += gauge_sum >> 16
         return early, active
 
     def bucket_records(self, hash32: int) -> list[tuple[bytes, bytes, int]]:

@@ -18,7 +18,7 @@ cdef class DrainingWorkerCalls:
     cpdef bint add(self, uint32_t call_id_hash) except *
     @cython.locals(offset="size_t")
     cpdef remove(self, uint32_t call_id_hash)
-    @cython.locals(index="uint32_t", found="uint32_t", _=int)
+    @cython.locals(index="uint32_t", stored_hash="uint32_t", _=int)
     cdef size_t _find_slot(self, uint32_t call_id_hash) except 0
 
 

@@ -104,8 +104,8 @@ class DrainingWorkerCalls:
         """
         index = _first_probe_slot(call_id_hash)
         for _ in range(HASH_SLOT_COUNT):
-            found = self.arena.u32(_HASH_SLOTS_OFFSET + 4 * index)
-            if found in (call_id_hash, _SLOT_FREE):
+            stored_hash = self.arena.u32(_HASH_SLOTS_OFFSET + 4 * index)
+            if stored_hash in (call_id_hash, _SLOT_FREE):
                 break
             index = index + 1 & _SLOT_INDEX_MASK
         return _HASH_SLOTS_OFFSET + 4 * index

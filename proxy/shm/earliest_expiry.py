@@ -26,14 +26,14 @@ def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[in
     """
     bucket = cursor
     end = min(bucket + limit, table.bucket_mask + 1)
-    first = _NO_EXPIRY
+    earliest = _NO_EXPIRY
     while bucket < end:
         heads = table.prefetch_buckets(bucket, end, _EXPIRY_BYTES)
         for offset in range(0, len(heads), 4):
             if get_u32(heads, offset):
-                first = min(first, _earliest_in_bucket(table, bucket))
+                earliest = min(earliest, _earliest_in_bucket(table, bucket))
             bucket += 1
-    return first, 0 if bucket > table.bucket_mask else bucket
+    return earliest, 0 if bucket > table.bucket_mask else bucket
 
 
 def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
@@ -41,13 +41,13 @@ def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
 
     Return 0 if the bucket is corrupt, so that the expiry scan runs at once and repairs it.
     """
-    first = _NO_EXPIRY
+    earliest = _NO_EXPIRY
     offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
     steps = 0
     while offset != 0 and steps < _MAX_CHAIN_LENGTH:
         if table.slabs.slot_size(offset) == 0:
             return 0
-        first = min(first, table.arena.u64(offset + _SLOT_EXPIRY_OFFSET))
+        earliest = min(earliest, table.arena.u64(offset + _SLOT_EXPIRY_OFFSET))
         steps += 1
         offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
-    return first
+    return earliest

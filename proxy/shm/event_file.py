@@ -57,12 +57,12 @@ class EventFile:
         """Yield (position, encoded event) for the events in a hash bucket, newest first."""
         position = self.ring.newest_in_bucket(bucket)
         while self.ring.has_event(position):
-            before = self.ring.previous_in_bucket(position, bucket)
+            previous = self.ring.previous_in_bucket(position, bucket)
             body = self.ring.read_body(position)
             if not body:
                 return
             yield position, body
-            position = before
+            position = previous
 
     def delete_oldest_events(self, is_old: Callable[[bytes], bool], max_events: int) -> None:
         """Erase the oldest events for which the function `is_old` returns True, at most

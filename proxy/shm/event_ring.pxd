@@ -16,17 +16,19 @@ cdef int _PLUS_SIGN, _AT_SIGN
 cdef class EventRing:
     cdef readonly Arena arena
     cdef readonly uint64_t size
-    @cython.locals(last=uint64_t)
+    @cython.locals(newest=uint64_t)
     cpdef reindex_newest_event(self)
-    @cython.locals(arena=Arena, head=uint64_t, size=size_t, left=uint64_t, position=uint64_t,
-                   header=bytearray, p="unsigned char *")
+    @cython.locals(
+        arena=Arena, head=uint64_t, size=size_t, bytes_to_end=uint64_t, position=uint64_t,
+        header=bytearray, p="unsigned char *",
+    )
     cpdef append(
         self, bytes body, unsigned int user_bucket, unsigned int peer_bucket,
         unsigned int source_bucket, unsigned int call_id_bucket,
     )
-    @cython.locals(floor=uint64_t)
+    @cython.locals(oldest=uint64_t)
     cpdef discard_before(self, uint64_t min_position)
-    @cython.locals(before=uint64_t)
+    @cython.locals(previous=uint64_t)
     cdef unsigned int _distance_to_previous_event(
         self, unsigned int bucket, uint64_t position
     ) except? 4294967295
@@ -34,14 +36,14 @@ cdef class EventRing:
     cdef _add_to_index(self, uint64_t position)
     cpdef bint has_event(self, uint64_t position) except -1
     cpdef uint64_t newest_in_bucket(self, unsigned int bucket) except? 1
-    @cython.locals(offset=size_t, field=int, step=uint64_t)
+    @cython.locals(offset=size_t, field=int, distance=uint64_t)
     cpdef uint64_t previous_in_bucket(self, uint64_t position, unsigned int bucket) except? 1
     @cython.locals(size=uint64_t, body=bytes)
     cpdef bytes read_body(self, uint64_t position)
     cpdef uint64_t oldest_position(self) except? 1
     cpdef uint64_t next_position(self, uint64_t position) except? 1
     cdef uint64_t _skip_padding(self, uint64_t position) except? 1
-    @cython.locals(left=uint64_t, size=uint64_t)
+    @cython.locals(bytes_to_end=uint64_t, size=uint64_t)
     cpdef uint64_t event_size(self, uint64_t position) except? 1
     cpdef size_t file_offset(self, uint64_t position) except? 1
 

@@ -75,9 +75,9 @@ class EventRing:
         """Add the newest event to the search index again, in case its writer crashed before doing
         so.
         """
-        last = self.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)
-        if self.has_event(last):
-            self._add_to_index(last)
+        newest = self.arena.u64(_NEWEST_EVENT_POSITION_OFFSET)
+        if self.has_event(newest):
+            self._add_to_index(newest)
 
     # -- writing ----------------------------------------------------------------------------------
 
@@ -98,8 +98,8 @@ class EventRing:
         arena = self.arena
         head = arena.u64(_RING_HEAD_OFFSET)
         size = (_EVENT_HEADER_BYTES + len(body) + 7) & ~7
-        left = self.size - head % self.size
-        position = head + left if left < size else head
+        bytes_to_end = self.size - head % self.size
+        position = head + bytes_to_end if bytes_to_end < size else head
         self.discard_before(position + size - self.size)
         if position > head:
             arena.put_u32(self.file_offset(head), 0)
@@ -121,14 +121,14 @@ class EventRing:
 
     def discard_before(self, min_position: int) -> None:
         """Discard all events that start before the ring position `min_position`."""
-        floor = self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET)
-        while floor < min_position:
-            floor += self.event_size(floor)
-        self.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, floor)
+        oldest = self.arena.u64(_OLDEST_EVENT_POSITION_OFFSET)
+        while oldest < min_position:
+            oldest += self.event_size(oldest)
+        self.arena.put_u64(_OLDEST_EVENT_POSITION_OFFSET, oldest)
 
     def _distance_to_previous_event(self, bucket: int, position: int) -> int:
-        before = self.newest_in_bucket(bucket)
-        return (position - before) // 8 if self.has_event(before) else 0
+        previous = self.newest_in_bucket(bucket)
+        return (position - previous) // 8 if self.has_event(previous) else 0
 
     def _add_to_index(self, position: int) -> None:
         for field in range(4):
@@ -159,8 +159,8 @@ class EventRing:
         offset = self.file_offset(position)
         for field in range(4):
             if self.arena.u16(offset + 8 + 2 * field) == bucket:
-                step = self.arena.u32(offset + 16 + 4 * field)
-                return position - 8 * step if step else 0
+                distance = self.arena.u32(offset + 16 + 4 * field)
+                return position - 8 * distance if distance else 0
         return 0
 
     def read_body(self, position: int) -> bytes:
@@ -190,9 +190,9 @@ class EventRing:
 
     def event_size(self, position: int) -> int:
         """Return the size of the event at `position`, or of the padding at the end of the ring."""
-        left = self.size - position % self.size
+        bytes_to_end = self.size - position % self.size
         size = self.arena.u32(self.file_offset(position))
-        return size if 0 < size < left else left
+        return size if 0 < size < bytes_to_end else bytes_to_end
 
     def file_offset(self, position: int) -> int:
         """Convert a ring position to a file offset."""

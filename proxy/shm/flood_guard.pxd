@@ -20,7 +20,7 @@ cdef class FloodGuard:
     cdef int emergency_call_checks_this_ms, emergency_calls_this_second
     cdef public uint64_t now_ms
 
-    @cython.locals(answer=int)
+    @cython.locals(verdict=int)
     cpdef bint should_drop(self, uint64_t source) except *
     cpdef bint may_check_for_emergency_call(self) except *
     @cython.locals(second=uint64_t)

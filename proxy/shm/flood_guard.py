@@ -52,14 +52,14 @@ class FloodGuard:
 
     def should_drop(self, source: int) -> bool:
         """Count a datagram from `source`; return True if the source is banned."""
-        answer = self.sources.count_datagram(source, self.now_ms)
-        if answer == 0:
+        verdict = self.sources.count_datagram(source, self.now_ms)
+        if verdict == 0:
             return False
-        if answer & _EVICTED_OTHER_SOURCE:
+        if verdict & _EVICTED_OTHER_SOURCE:
             self.counters.add(self.evicted_counter_id, 1)
-        if answer & _SOURCE_OVER_LIMIT:
+        if verdict & _SOURCE_OVER_LIMIT:
             self.on_limit_exceeded(source, self.now_ms)
-        return answer & _SOURCE_BANNED != 0
+        return verdict & _SOURCE_BANNED != 0
 
     def may_check_for_emergency_call(self) -> bool:
         """Return True if one more datagram from a banned source may be checked for an emergency

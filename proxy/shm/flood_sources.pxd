@@ -17,15 +17,17 @@ cdef class FloodSourceTable:
     cdef readonly uint64_t sampling_interval_ms
     cdef readonly uint64_t max_datagrams_per_interval
 
-    @cython.locals(first="size_t", offset="size_t", _=int)
+    @cython.locals(bucket_offset="size_t", offset="size_t", _=int)
     cpdef int count_datagram(self, uint64_t source, uint64_t now_ms) except -1
-    @cython.locals(unit="uint64_t", least="uint64_t", offset="size_t", chosen="size_t",
-                   cost="uint64_t", ban="uint64_t", old="uint64_t", _=int)
+    @cython.locals(
+        interval_number="uint64_t", lowest_cost="uint64_t", offset="size_t", victim_offset="size_t",
+        cost="uint64_t", ban="uint64_t", evicted="uint64_t", _=int,
+    )
     cdef int _insert_source(self, size_t bucket_offset, uint64_t source, uint64_t now_ms) except -1
-    @cython.locals(source="uint64_t", word="uint64_t")
+    @cython.locals(source="uint64_t", counter="uint64_t")
     cdef uint64_t _eviction_cost(self, size_t offset, uint64_t interval_number,
         uint64_t now_ms) except? 0
-    @cython.locals(word="uint64_t", changed="uint64_t", _=int)
+    @cython.locals(counter="uint64_t", new_counter="uint64_t", _=int)
     cdef uint64_t _increment_datagram_count(self, size_t offset, uint64_t interval_number) except? 0
     @cython.locals(ban="uint64_t")
     cdef bint _is_banned(self, size_t offset, uint64_t source, uint64_t now_ms) except *

@@ -79,32 +79,34 @@ class FloodSourceTable:
         """Create an empty table for `capacity` sources, rounded up to a power of two."""
         if capacity < 1 or sampling_interval_ms < 1 or max_datagrams_per_interval < 1:
             raise ShmError("a table of sources needs room for one, a unit and a density")
-        sets = 16
-        while sets * _SLOTS_PER_BUCKET < capacity:
-            sets *= 2
-        size = _BUCKETS_OFFSET + sets * _BUCKET_BYTES
+        bucket_count = 16
+        while bucket_count * _SLOTS_PER_BUCKET < capacity:
+            bucket_count *= 2
+        size = _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(
             arena,
             FILE_KIND,
             FILE_LAYOUT,
-            (sets, sampling_interval_ms, max_datagrams_per_interval),
+            (bucket_count, sampling_interval_ms, max_datagrams_per_interval),
             seed=seed,
         )
-        return FloodSourceTable(arena, sets, seed, sampling_interval_ms, max_datagrams_per_interval)
+        return FloodSourceTable(
+            arena, bucket_count, seed, sampling_interval_ms, max_datagrams_per_interval
+        )
 
     @staticmethod
     def from_arena(arena: Arena) -> FloodSourceTable:
         """Return the source table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        sets, unit, density = header.geometry[:3]
+        bucket_count, interval_ms, limit = header.geometry[:3]
         layout.raise_if_header_mismatch(
             arena,
-            _BUCKETS_OFFSET + sets * _BUCKET_BYTES != arena.size
-            or unit < 1
-            or sets & (sets - 1) != 0,
+            _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES != arena.size
+            or interval_ms < 1
+            or bucket_count & (bucket_count - 1) != 0,
         )
-        return FloodSourceTable(arena, sets, header.hash_seed, unit, density)
+        return FloodSourceTable(arena, bucket_count, header.hash_seed, interval_ms, limit)
 
     def count_datagram(self, source: int, now_ms: int) -> int:
         """Count a datagram from `source` and return the flood guard's verdict.
@@ -113,8 +115,8 @@ class FloodSourceTable:
         is banned. The flag `EVICTED_OTHER_SOURCE` is added if another source had to be evicted from
         the table.
         """
-        first = self._bucket_offset_for_source(source)
-        offset = first
+        bucket_offset = self._bucket_offset_for_source(source)
+        offset = bucket_offset
         for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == source:
                 if self._is_banned(offset, source, now_ms):
@@ -126,26 +128,28 @@ class FloodSourceTable:
                     else _SOURCE_ALLOWED
                 )
             offset += _SLOT_BYTES
-        return self._insert_source(first, source, now_ms)
+        return self._insert_source(bucket_offset, source, now_ms)
 
     def _insert_source(self, bucket_offset: int, source: int, now_ms: int) -> int:
-        unit = (now_ms // self.sampling_interval_ms) & _MASK32
-        least = _MASK64
-        offset = chosen = bucket_offset
+        interval_number = (now_ms // self.sampling_interval_ms) & _MASK32
+        lowest_cost = _MASK64
+        offset = victim_offset = bucket_offset
         for _ in range(_SLOTS_PER_BUCKET):
-            cost = self._eviction_cost(offset, unit, now_ms)
-            if cost < least:
-                least = cost
-                chosen = offset
+            cost = self._eviction_cost(offset, interval_number, now_ms)
+            if cost < lowest_cost:
+                lowest_cost = cost
+                victim_offset = offset
             offset += _SLOT_BYTES
-        ban = self.arena.u64(chosen + _BAN_EXPIRY_OFFSET)
-        old = self.arena.u64(chosen)
-        if old != source:  # otherwise another process just added it and may have banned it
-            self.arena.compare_swap_u64(chosen + _BAN_EXPIRY_OFFSET, ban, 0)  # keeps a newer ban
-            self.arena.put_u64(chosen + _DATAGRAM_COUNT_OFFSET, 0)
-        if self.arena.compare_swap_u64(chosen, old, source):
-            self._increment_datagram_count(chosen, unit)
-        return _SOURCE_ALLOWED if least == 0 else _EVICTED_OTHER_SOURCE
+        ban = self.arena.u64(victim_offset + _BAN_EXPIRY_OFFSET)
+        evicted = self.arena.u64(victim_offset)
+        if evicted != source:  # otherwise another process just added it and may have banned it
+            self.arena.compare_swap_u64(
+                victim_offset + _BAN_EXPIRY_OFFSET, ban, 0
+            )  # keeps a newer ban
+            self.arena.put_u64(victim_offset + _DATAGRAM_COUNT_OFFSET, 0)
+        if self.arena.compare_swap_u64(victim_offset, evicted, source):
+            self._increment_datagram_count(victim_offset, interval_number)
+        return _SOURCE_ALLOWED if lowest_cost == 0 else _EVICTED_OTHER_SOURCE
 
     def _eviction_cost(self, offset: int, interval_number: int, now_ms: int) -> int:
         """Return a score for how important it is to keep the source in the slot at `offset`.
@@ -161,8 +165,8 @@ class FloodSourceTable:
             return _BANNED_SOURCE_EVICTION_COST + (
                 self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16
             )
-        word = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
-        return word & _MASK32 if word >> 32 == interval_number else 0
+        counter = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
+        return counter & _MASK32 if counter >> 32 == interval_number else 0
 
     def _increment_datagram_count(self, offset: int, interval_number: int) -> int:
         """Count one datagram for the source address in the slot at `offset`.
@@ -172,10 +176,12 @@ class FloodSourceTable:
         """
         interval_number &= _MASK32
         for _ in range(_MAX_CAS_ATTEMPTS):
-            word = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
-            changed = word + 1 if word >> 32 == interval_number else interval_number << 32 | 1
-            if self.arena.compare_swap_u64(offset + _DATAGRAM_COUNT_OFFSET, word, changed):
-                return changed & _MASK32
+            counter = self.arena.u64(offset + _DATAGRAM_COUNT_OFFSET)
+            new_counter = (
+                counter + 1 if counter >> 32 == interval_number else interval_number << 32 | 1
+            )
+            if self.arena.compare_swap_u64(offset + _DATAGRAM_COUNT_OFFSET, counter, new_counter):
+                return new_counter & _MASK32
         return 0
 
     def _is_banned(self, offset: int, source: int, now_ms: int) -> bool:
@@ -238,11 +244,11 @@ class FloodSourceTable:
 
     def list_bans(self, now_ms: int) -> list[tuple[int, int]]:
         """Return (source, remaining ms) for every banned source."""
-        found = []
+        bans = []
         for offset in range(
             _BUCKETS_OFFSET, _BUCKETS_OFFSET + self.bucket_count * _BUCKET_BYTES, _SLOT_BYTES
         ):
             source = self.arena.u64(offset)
             if source != 0 and self._is_banned(offset, source, now_ms):
-                found.append((source, (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16) - now_ms))
-        return found
+                bans.append((source, (self.arena.u64(offset + _BAN_EXPIRY_OFFSET) >> 16) - now_ms))
+        return bans

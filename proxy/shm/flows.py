@@ -185,12 +185,12 @@ class FlowTable:
         """Return all open connections. No lock is taken, so the data of a connection that changes
         meanwhile may be inconsistent.
         """
-        top = (
+        slot_count = (
             self.arena.u32(_SLOT_HIGH_WATER_MARK_OFFSET)
             if self.state != STREAMS_PROCESS_STOPPED
             else 0
         )
-        return [flow for slot in range(top) if (flow := self._read_flow(slot)) is not None]
+        return [flow for slot in range(slot_count) if (flow := self._read_flow(slot)) is not None]
 
     def _read_flow(self, slot: int) -> Flow | None:
         arena, offset = self.arena, _slot_offset(slot)

@@ -25,10 +25,10 @@ cdef class GatewayTable:
     cpdef int64_t find_row(self, bytes name) except -2
     @cython.locals(row=int64_t)
     cpdef int64_t find_or_allocate_row(self, bytes name, uint64_t now_s) except -1
-    @cython.locals(left=int)
+    @cython.locals(attempts_left=int)
     cdef int _lock_with_retries(self) except -1
-    @cython.locals(hash32=uint32_t, step=uint32_t, row=uint32_t, offset=size_t, oldest=int64_t,
-                   since=uint64_t, used_at=uint32_t)
+    @cython.locals(hash32=uint32_t, step=uint32_t, row=uint32_t, offset=size_t, oldest_row=int64_t,
+                   oldest_used_at=uint64_t, used_at=uint32_t)
     cdef int64_t _allocate_row(self, bytes name, uint64_t now_s) except -1
     cpdef bytes gateway_name(self, uint32_t row)
     cpdef uint32_t read_u32(self, uint32_t row, size_t field) except? 4294967295
@@ -48,7 +48,7 @@ cdef class GatewayTable:
     ) except -1
     cpdef uint64_t read_counter(self, uint32_t row,
         size_t counter_index) except? 18446744073709551615
-    @cython.locals(start=size_t, offset=size_t, word=uint64_t)
+    @cython.locals(start=size_t, offset=size_t, entry=uint64_t)
     cpdef int count_failure(self, uint32_t row, uint64_t code) except -1
     cdef size_t _row_offset(self, uint32_t row) except 0
 

@@ -182,21 +182,21 @@ class GatewayTable:
         On a busy machine the process holding the lock may be descheduled. Giving up is not an
         option, because a process cannot start without the rows of its gateways.
         """
-        for left in range(_MAX_LOCK_ATTEMPTS, 0, -1):
+        for attempts_left in range(_MAX_LOCK_ATTEMPTS, 0, -1):
             try:
                 if self.arena.lock(_LOCK_OFFSET):
                     # no repair needed: an incomplete row has length 0
                     self.arena.mark_consistent(_LOCK_OFFSET)
                 return 0
             except LockTimeout:
-                if left == 1:
+                if attempts_left == 1:
                     raise
         return 0
 
     def _allocate_row(self, name: bytes, now_s: int) -> int:
         hash32 = _hash_gateway_name(name)
-        oldest = -1
-        since = now_s
+        oldest_row = -1
+        oldest_used_at = now_s
         for step in range(self.row_count):
             row = (hash32 + step) % self.row_count
             offset = _ROWS_OFFSET + row * _ROW_BYTES
@@ -204,15 +204,15 @@ class GatewayTable:
                 self.arena.u32(offset + _NAME_HASH_OFFSET) == 0
                 or self.arena.u32(offset + _NAME_LENGTH_OFFSET) == 0
             ):
-                oldest = row
+                oldest_row = row
                 break
             used_at = self.arena.u32(offset + _LAST_USE_TIME_OFFSET)
-            if used_at < since:
-                since = used_at
-                oldest = row
-        if oldest < 0:
+            if used_at < oldest_used_at:
+                oldest_used_at = used_at
+                oldest_row = row
+        if oldest_row < 0:
             raise TableFull(f"{self.arena.path} has room for {self.row_count} gateways")
-        offset = _ROWS_OFFSET + oldest * _ROW_BYTES
+        offset = _ROWS_OFFSET + oldest_row * _ROW_BYTES
         self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, 0)
         self.arena.put_u32(offset + _NAME_HASH_OFFSET, hash32)
         self.arena.zero(offset + _LAST_USE_TIME_OFFSET, _ROW_BYTES - _LAST_USE_TIME_OFFSET)
@@ -220,7 +220,7 @@ class GatewayTable:
         self.arena.put_u32(offset + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
         self.arena.put(offset + _NAME_OFFSET, name)
         self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, len(name))  # commit point
-        return oldest
+        return oldest_row
 
     def gateway_name(self, row: int) -> bytes:
         """Return the name of the gateway in `row`, or b"" if the row is unused."""
@@ -293,8 +293,8 @@ class GatewayTable:
         """Count a failed call by its status code."""
         start = self._row_offset(row) + _STATUS_CODE_COUNTERS_OFFSET
         for offset in range(start, start + 8 * _MAX_STATUS_CODE_COUNTERS, 8):
-            word = self.arena.u64(offset)
-            if word == 0 and self.arena.compare_swap_u64(
+            entry = self.arena.u64(offset)
+            if entry == 0 and self.arena.compare_swap_u64(
                 offset, 0, (code << _STATUS_CODE_SHIFT) + 1
             ):
                 return 0
@@ -307,11 +307,13 @@ class GatewayTable:
     def failures_by_code(self, row: int) -> dict[int, int]:
         """Return the gateway's failure counts by status code."""
         start = self._row_offset(row) + _STATUS_CODE_COUNTERS_OFFSET
-        words = [
+        entries = [
             self.arena.u64(offset)
             for offset in range(start, start + 8 * _MAX_STATUS_CODE_COUNTERS, 8)
         ]
-        return {word >> _STATUS_CODE_SHIFT: word & _FAILURE_COUNT_MASK for word in words if word}
+        return {
+            entry >> _STATUS_CODE_SHIFT: entry & _FAILURE_COUNT_MASK for entry in entries if entry
+        }
 
     def _row_offset(self, row: int) -> int:
         if row >= self.row_count:

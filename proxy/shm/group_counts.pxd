@@ -15,7 +15,9 @@ cdef class ProfileCountTracker:
     cdef readonly dict profile_key_by_group
     cdef readonly uint32_t used_profile_group_count
 
-    @cython.locals(table=ProfileTable, p="unsigned char *", found=dict, gone=list, used=uint32_t,
-                   group=uint32_t, generation=uint32_t, count=uint32_t, before=uint32_t,
-                   offset=size_t, key=bytes)
+    @cython.locals(
+        table=ProfileTable, p="unsigned char *", changes=dict, removed_keys=list,
+        used_count=uint32_t, group=uint32_t, generation=uint32_t, count=uint32_t,
+        previous_count=uint32_t, offset=size_t, key=bytes,
+    )
     cpdef dict changed_counts(self)

@@ -70,21 +70,21 @@ class ProfileCountTracker:
         """
         table = self.table
         p = self.previous_dialog_counts
-        found: dict[bytes, int] = {}
-        gone: list[bytes] = []
-        used = 0
+        changes: dict[bytes, int] = {}
+        removed_keys: list[bytes] = []
+        used_count = 0
         for group in range(table.profile_entry_capacity):
             generation = count = 0
             if table.arena.u32(_PROFILE_GROUP_INDEX_OFFSET + 4 * group):
-                used += 1
+                used_count += 1
                 offset = table.profile_entries_offset + group * _PROFILE_GROUP_BYTES
                 generation = table.arena.u32(offset + _PROFILE_GROUP_GENERATION_OFFSET)
                 count = table.arena.u32(offset + _DIALOG_COUNT_OFFSET)
-            before = get_u32(p, 8 * group + 4)
-            if count == before and (count == 0 or generation == get_u32(p, 8 * group)):
+            previous_count = get_u32(p, 8 * group + 4)
+            if count == previous_count and (count == 0 or generation == get_u32(p, 8 * group)):
                 continue
-            if before:
-                gone.append(self.profile_key_by_group.pop(group))
+            if previous_count:
+                removed_keys.append(self.profile_key_by_group.pop(group))
             if count:
                 key = table.read_entry_key(group)
                 if (
@@ -94,10 +94,10 @@ class ProfileCountTracker:
                     count = 0  # the group is being reassigned; check it next time
                 else:
                     self.profile_key_by_group[group] = key
-                    found[key] = count
+                    changes[key] = count
             put_u32(p, 8 * group, generation)
             put_u32(p, 8 * group + 4, count)
-        self.used_profile_group_count = used
-        for key in gone:
-            found.setdefault(key, 0)
-        return found
+        self.used_profile_group_count = used_count
+        for key in removed_keys:
+            changes.setdefault(key, 0)
+        return changes

@@ -117,10 +117,14 @@ class HistoryEvent(NamedTuple):
         """Parse a serialized event, ignoring fields from newer versions; ShmError if truncated."""
         if len(body) < EVENT_STRUCT.size:
             raise ShmError("truncated event")
-        kind, account, code, node, by, details, at_ms, *numbers = EVENT_STRUCT.unpack_from(body)
-        sizes = [*numbers[3:], account, by, details]
-        *texts, account, by, details = split_text_fields(body, EVENT_STRUCT.size, sizes)
-        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, by, details])
+        kind, account, code, node, transferor, details, at_ms, *numbers = EVENT_STRUCT.unpack_from(
+            body
+        )
+        sizes = [*numbers[3:], account, transferor, details]
+        *texts, account, transferor, details = split_text_fields(body, EVENT_STRUCT.size, sizes)
+        return cls._make(
+            [kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details]
+        )
 
     @property
     def seconds(self) -> int:
@@ -235,24 +239,28 @@ class History(EventFile):
             return add_answered_call(self.ring, body)
         if len(body) >= EVENT_STRUCT.size + MAX_TEXT_BYTES:  # a text field may have been truncated
             event = HistoryEvent.decode(body)
-        earlier = self.find_duplicate_or_repeat(event)
-        if earlier is None:
+        match = self.find_duplicate_or_repeat(event)
+        if match is None:
             append_event(self.ring, body, event.category)
             return True
-        position, before = earlier
-        if event.is_duplicate_of(before):
+        position, earlier = match
+        if event.is_duplicate_of(earlier):
             return False
         offset, arena = self.ring.file_offset(position), self.ring.arena
-        until_s = (max(event.last_occurrence_ms, before.last_occurrence_ms) - before.at_ms) // 1_000
-        times = before.occurrences + event.occurrences
-        if event.should_replace(before):
-            event = event._replace(at_ms=before.at_ms, repeat_span_s=until_s, occurrences=times)
+        until_s = (
+            max(event.last_occurrence_ms, earlier.last_occurrence_ms) - earlier.at_ms
+        ) // 1_000
+        occurrences = earlier.occurrences + event.occurrences
+        if event.should_replace(earlier):
+            event = event._replace(
+                at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences
+            )
             append_event(self.ring, event.encode(), event.category)
             if self.ring.has_event(position):  # unless the new event has overwritten it
                 arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, 0)
             return True
         arena.put_u32(offset + REPEAT_DURATION_OFFSET, until_s)
-        arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, times)
+        arena.put_u32(offset + OCCURRENCE_COUNT_OFFSET, occurrences)
         return False
 
     def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
@@ -260,15 +268,15 @@ class History(EventFile):
         arena = self.ring.arena
         position = arena.u64(NEWEST_BY_CATEGORY_OFFSET + 8 * category)
         while self.ring.has_event(position):
-            step = arena.u32(self.ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET)
+            distance = arena.u32(self.ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET)
             body = self.ring.read_body(position)
             if not body:
                 return
             if (event := HistoryEvent.decode(body)).occurrences:
                 yield event
-            if not step:
+            if not distance:
                 return
-            position -= 8 * step
+            position -= 8 * distance
 
     def find_duplicate_or_repeat(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
         """Find a recent stored event with which `event` can be merged.
@@ -279,9 +287,11 @@ class History(EventFile):
         for position, body in list_similar_events(
             self.ring, event.encode(), DUPLICATE_SEARCH_DEPTH + 1
         ):
-            before = HistoryEvent.decode(body)
-            if event.is_duplicate_of(before) or (before.occurrences and event.is_repeat_of(before)):
-                return position, before
+            earlier = HistoryEvent.decode(body)
+            if event.is_duplicate_of(earlier) or (
+                earlier.occurrences and event.is_repeat_of(earlier)
+            ):
+                return position, earlier
         return None
 
     def copy_from(self, old_file: Self) -> None:
@@ -295,13 +305,13 @@ class History(EventFile):
 
     def search(self, text: bytes, max_events: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""
-        found: list[HistoryEvent] = []
+        events: list[HistoryEvent] = []
         text = text[:MAX_TEXT_BYTES]
         for bucket in dict.fromkeys(
             map(bucket_for_name, (normalize_search_name(text), strip_port(text)))
         ):
-            found += islice(self._matching_events(bucket, text), max_events)
-        return sorted(found, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
+            events += islice(self._matching_events(bucket, text), max_events)
+        return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
@@ -334,18 +344,20 @@ class History(EventFile):
         verified by a normal lookup.
         """
         ring, needle = self.ring, suffix + b"@"
-        runs = set()
+        digit_runs = set()
         for offset in range(0, ring.size, SCAN_CHUNK_BYTES):
             data = ring.arena.copy(
                 ring.file_offset(offset), min(SCAN_CHUNK_BYTES + MAX_TEXT_BYTES, ring.size - offset)
             )
             position = data.find(needle)
             while position >= 0:
-                runs.add(data[max(0, position - MAX_NUMBER_DIGITS) : position + len(suffix)])
+                digit_runs.add(data[max(0, position - MAX_NUMBER_DIGITS) : position + len(suffix)])
                 position = data.find(needle, position + 1)
-        digits = {run[len(run.rstrip(DIGITS)) :] for run in runs}
+        digits = {digit_run[len(digit_run.rstrip(DIGITS)) :] for digit_run in digit_runs}
         for number in {
-            run[position:] for run in digits for position in range(len(run) - len(suffix) + 1)
+            digit_run[position:]
+            for digit_run in digits
+            for position in range(len(digit_run) - len(suffix) + 1)
         }:
             for event in self.search(number, 1):
                 users = (event.user, event.callee_aor, event.transferred_by)

@@ -28,23 +28,24 @@ cpdef bytes join_events(list bodies)
 @cython.locals(p="const unsigned char *", bodies=list, offset=Py_ssize_t)
 cpdef list split_events(bytes batch)
 cdef Py_ssize_t _truncated_text_length(bytes text, int field_index) except -1
-@cython.locals(offsets="const unsigned char *", offset=Py_ssize_t, before=int)
+@cython.locals(offsets="const unsigned char *", offset=Py_ssize_t, i=int)
 cdef Py_ssize_t _text_offset(const unsigned char *event, int field_index) except -1
 @cython.locals(p="const unsigned char *")
 cpdef bint is_answered_call(bytes body) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
-               before=bytes, has_gateways=bint)
+               earlier=bytes, has_gateways=bint)
 cpdef bint add_answered_call(EventRing ring, bytes body) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
-               before=bytes, found=list, is_repeat=bint)
+               earlier=bytes, events=list, is_repeat=bint)
 cpdef list list_similar_events(EventRing ring, bytes body, int depth)
 cdef bint _have_same_parties(bytes body, bytes other_body) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *",
                offsets="const unsigned char *", size=int, offset=Py_ssize_t)
 cdef bint _have_same_text(bytes body, bytes other_body, int field_index) except -1
 @cython.locals(
-    p="const unsigned char *", by_user=bint, source="unsigned int", user_bucket="unsigned int",
-    position=uint64_t, head=size_t, before=uint64_t, link_offset=size_t,
+    p="const unsigned char *", has_transferor_aor=bint, source="unsigned int",
+    user_bucket="unsigned int", position=uint64_t, head=size_t, previous=uint64_t,
+    link_offset=size_t,
 )
 cpdef append_event(EventRing ring, bytes body, int category)
 @cython.locals(offset=Py_ssize_t, end=Py_ssize_t)

@@ -140,8 +140,8 @@ def _text_offset(event: bytes, field_index: int) -> int:
     """
     offsets = _TEXT_LENGTH_OFFSETS
     offset = _TEXT_FIELDS_OFFSET
-    for before in range(field_index):
-        offset += event[offsets[before]]
+    for i in range(field_index):
+        offset += event[offsets[i]]
     return offset
 
 
@@ -166,8 +166,8 @@ def add_answered_call(ring: EventRing, body: bytes) -> bool:
         if ring.arena.u64(
             ring.file_offset(position) + EVENT_HEADER_BYTES + _TIMESTAMP_OFFSET
         ) == get_u64(p, _TIMESTAMP_OFFSET):
-            before = ring.read_body(position)
-            if _have_same_parties(body, before) and _have_same_text(body, before, _CALL_ID_FIELD):
+            earlier = ring.read_body(position)
+            if _have_same_parties(body, earlier) and _have_same_text(body, earlier, _CALL_ID_FIELD):
                 return False
         position = ring.previous_in_bucket(position, bucket)
     has_gateways = _text_offset(p, _GATEWAYS_FIELD + 1) > _text_offset(p, _GATEWAYS_FIELD)
@@ -184,21 +184,21 @@ def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[
     p = body
     bucket = _bucket_of_name(p, _USER_FIELD)
     position = ring.newest_in_bucket(bucket)
-    found = []
+    events = []
     for _ in range(depth):
         if not ring.has_event(position):
             break
-        before = ring.read_body(position)
-        if _have_same_parties(body, before):
+        earlier = ring.read_body(position)
+        if _have_same_parties(body, earlier):
             is_repeat = (
-                get_u16(before, _STATUS_CODE_OFFSET)
+                get_u16(earlier, _STATUS_CODE_OFFSET)
                 == get_u16(p, _STATUS_CODE_OFFSET)
                 != _STATUS_OK
             )
-            if is_repeat or get_u64(before, _TIMESTAMP_OFFSET) == get_u64(p, _TIMESTAMP_OFFSET):
-                found.append((position, before))
+            if is_repeat or get_u64(earlier, _TIMESTAMP_OFFSET) == get_u64(p, _TIMESTAMP_OFFSET):
+                events.append((position, earlier))
         position = ring.previous_in_bucket(position, bucket)
-    return found
+    return events
 
 
 def _have_same_parties(body: bytes, other_body: bytes) -> bool:
@@ -230,11 +230,11 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
     a crash between the two steps, the event is stored but missing from that list.
     """
     p = body
-    by_user = (
+    has_transferor_aor = (
         find_byte(p, _text_offset(p, _TRANSFEROR_FIELD), _text_offset(p, _DETAILS_FIELD), _AT_SIGN)
         >= 0
     )
-    source = _bucket_of_name(p, _TRANSFEROR_FIELD) if by_user else _bucket_of_source(p)
+    source = _bucket_of_name(p, _TRANSFEROR_FIELD) if has_transferor_aor else _bucket_of_source(p)
     user_bucket = _bucket_of_name(p, _USER_FIELD)
     ring.append(
         body,
@@ -248,10 +248,10 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
             ring.newest_in_bucket(user_bucket),
             NEWEST_BY_CATEGORY_OFFSET + 8 * category,
         )
-        before = ring.arena.u64(head)
-        if ring.has_event(before):
+        previous = ring.arena.u64(head)
+        if ring.has_event(previous):
             link_offset = ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET
-            ring.arena.put_u32(link_offset, (position - before) // 8)
+            ring.arena.put_u32(link_offset, (position - previous) // 8)
         ring.arena.put_u64(head, position)
 
 

@@ -20,28 +20,33 @@ cdef class Inbox:
     cdef uint64_t next_position
     cdef bint is_lock_stuck
 
-    @cython.locals(need="size_t", is_queued="bint")
+    @cython.locals(total_bytes="size_t", is_queued="bint")
     cpdef bint push(self, uint16_t listener, bytes sockaddr, uint64_t received_ns,
                     bytes data) except -1
     cdef bint _lock(self) except -1
-    @cython.locals(head="uint64_t", tail="uint64_t", offset="size_t", left="size_t", skip="size_t",
-                   first="uint64_t", length="size_t")
+    @cython.locals(
+        head="uint64_t", tail="uint64_t", offset="size_t", bytes_to_end="size_t", padding="size_t",
+        header="uint64_t", length="size_t",
+    )
     cdef bint _append(self, size_t total_bytes, uint16_t listener, bytes sockaddr,
         uint64_t received_ns,
                       bytes data) except -1
-    @cython.locals(taken="list", data="bytes")
+    @cython.locals(messages="list", data="bytes")
     cpdef list pop_batch(self, Py_ssize_t limit)
     @cython.locals(data="bytes")
     cpdef bytes pop_next(self)
-    @cython.locals(head="uint64_t", tail="uint64_t", offset="size_t", left="size_t", need="size_t",
-                   first="uint64_t", address_length="size_t", length="size_t", data="bytes")
+    @cython.locals(
+        head="uint64_t", tail="uint64_t", offset="size_t", bytes_to_end="size_t",
+        total_bytes="size_t", header="uint64_t", address_length="size_t", length="size_t",
+        data="bytes",
+    )
     cpdef bytes peek(self)
-    @cython.locals(got=int, offset=size_t)
+    @cython.locals(lock_result=int, offset=size_t)
     cdef uint64_t _rewind_empty_ring(self, uint64_t tail) except? 0
     cpdef int consume_peeked(self) except -1
-    @cython.locals(number=uint32_t)
+    @cython.locals(request_id=uint32_t)
     cpdef bint request_wakeup(self) except -1
     cpdef int cancel_wakeup_request(self) except -1
-    @cython.locals(number=uint32_t)
+    @cython.locals(request_id=uint32_t)
     cpdef uint32_t wakeup_request_id(self) except? 0
     cpdef mark_wakeup_sent(self, uint32_t request_id)

@@ -111,11 +111,11 @@ class Inbox:
 
         Afterwards the caller wakes the owner, with `workers.system.wakeups.wake_inbox_owner`.
         """
-        need = (_MESSAGE_HEADER_BYTES + len(sockaddr) + len(data) + 7) & ~7
+        total_bytes = (_MESSAGE_HEADER_BYTES + len(sockaddr) + len(data) + 7) & ~7
         if not self._lock():
             return False
         try:
-            is_queued = self._append(need, listener, sockaddr, received_ns, data)
+            is_queued = self._append(total_bytes, listener, sockaddr, received_ns, data)
         finally:
             self.arena.unlock(_LOCK_OFFSET)
         # The owner stores its flag and then reads the head. We stored the head and will read the
@@ -146,22 +146,22 @@ class Inbox:
     ) -> bool:
         head = self.arena.u64(_RING_HEAD_OFFSET)
         tail = self.arena.u64(_RING_TAIL_OFFSET)
-        left = self.size - (head & (self.size - 1))
-        skip = left if left < total_bytes else 0
-        if total_bytes > self.size or head + skip + total_bytes - tail > self.size:
+        bytes_to_end = self.size - (head & (self.size - 1))
+        padding = bytes_to_end if bytes_to_end < total_bytes else 0
+        if total_bytes > self.size or head + padding + total_bytes - tail > self.size:
             return False
         offset = _RING_DATA_OFFSET + (head & (self.size - 1))
-        if skip:
+        if padding:
             self.arena.put_u32(offset, _RING_WRAP_MARKER)
             offset = _RING_DATA_OFFSET
-        first = listener  # widen first: a C shift has the width of its operand
+        header = listener  # widen first: a C shift has the width of its operand
         length = len(sockaddr)
-        self.arena.put_u64(offset, first << 32 | total_bytes | length << 48)
+        self.arena.put_u64(offset, header << 32 | total_bytes | length << 48)
         self.arena.put_u64(offset + 8, len(data))
         self.arena.put_u64(offset + 16, received_ns)
         self.arena.put(offset + _MESSAGE_HEADER_BYTES, sockaddr)
         self.arena.put(offset + _MESSAGE_HEADER_BYTES + length, data)
-        self.arena.put_u64(_RING_HEAD_OFFSET, head + skip + total_bytes)  # commit point
+        self.arena.put_u64(_RING_HEAD_OFFSET, head + padding + total_bytes)  # commit point
         return True
 
     def pop_batch(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
@@ -170,13 +170,13 @@ class Inbox:
         Each is a tuple (listener, sockaddr, received_ns, data). Only the process that owns the
         inbox may call this.
         """
-        taken: list[tuple[int, bytes, int, bytes]] = []
-        while len(taken) < limit:
+        messages: list[tuple[int, bytes, int, bytes]] = []
+        while len(messages) < limit:
             data = self.pop_next()
             if data is None:
                 break
-            taken.append((self.listener, self.sockaddr, self.received_ns, data))
-        return taken
+            messages.append((self.listener, self.sockaddr, self.received_ns, data))
+        return messages
 
     def pop_next(self) -> bytes | None:
         """Remove and return the next message, or None if the inbox is empty.
@@ -195,23 +195,27 @@ class Inbox:
         head = self.arena.u64(_RING_HEAD_OFFSET)
         tail = self.arena.u64(_RING_TAIL_OFFSET)
         while tail != head:
-            left = self.size - (tail & (self.size - 1))
+            bytes_to_end = self.size - (tail & (self.size - 1))
             offset = _RING_DATA_OFFSET + (tail & (self.size - 1))
-            first = self.arena.u64(offset)
-            need = first & _RING_WRAP_MARKER
-            if need == _RING_WRAP_MARKER:
-                tail += left
+            header = self.arena.u64(offset)
+            total_bytes = header & _RING_WRAP_MARKER
+            if total_bytes == _RING_WRAP_MARKER:
+                tail += bytes_to_end
                 continue
-            address_length = first >> 48
+            address_length = header >> 48
             length = self.arena.u32(offset + 8)
-            if need > left or _MESSAGE_HEADER_BYTES + address_length + length > need or need & 7:
+            if (
+                total_bytes > bytes_to_end
+                or _MESSAGE_HEADER_BYTES + address_length + length > total_bytes
+                or total_bytes & 7
+            ):
                 self.corruption_count += 1  # memory corruption: discard the ring's contents
                 tail = head
                 break
-            self.listener = first >> 32 & 0xFFFF
+            self.listener = header >> 32 & 0xFFFF
             self.sockaddr = self.arena.copy(offset + _MESSAGE_HEADER_BYTES, address_length)
             self.received_ns = self.arena.u64(offset + 16)
-            self.next_position = tail + need
+            self.next_position = tail + total_bytes
             data: bytes = self.arena.copy(offset + _MESSAGE_HEADER_BYTES + address_length, length)
             return data
         if tail & (self.size - 1) >= _RING_REWIND_THRESHOLD_BYTES:
@@ -224,10 +228,10 @@ class Inbox:
 
         Return the new read position. It is unchanged if the inbox is locked or no longer empty.
         """
-        got = self.arena.try_lock(_LOCK_OFFSET)
-        if got == _LOCK_BUSY:
+        lock_result = self.arena.try_lock(_LOCK_OFFSET)
+        if lock_result == _LOCK_BUSY:
             return tail
-        if got == _LOCK_OWNER_DIED:
+        if lock_result == _LOCK_OWNER_DIED:
             self.arena.mark_consistent(_LOCK_OFFSET)
         if self.arena.u64(_RING_HEAD_OFFSET) == tail:
             offset = tail & (self.size - 1)
@@ -253,8 +257,8 @@ class Inbox:
         The request is stored as a counter in shared memory. An odd value is the ID of a pending
         request. The counter is incremented to an even value when the request ends.
         """
-        number = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
-        self.arena.put_u32(_WAKEUP_REQUEST_OFFSET, (number + 1) | 1)
+        request_id = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
+        self.arena.put_u32(_WAKEUP_REQUEST_OFFSET, (request_id + 1) | 1)
         self.arena.fence()
         if self.arena.u64(_RING_HEAD_OFFSET) == self.arena.u64(_RING_TAIL_OFFSET):
             return True
@@ -273,8 +277,8 @@ class Inbox:
 
     def wakeup_request_id(self) -> int:
         """Return the ID of the inbox owner's pending request to be woken, or 0 if there is none."""
-        number = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
-        return number if number & 1 else 0
+        request_id = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
+        return request_id if request_id & 1 else 0
 
     def mark_wakeup_sent(self, request_id: int) -> None:
         """Record that the inbox's owner has been woken, so that other senders do not wake it again.

@@ -139,16 +139,16 @@ class TableCheckReport(NamedTuple):
         """Return the checked table's record and slot counts as a dict, keyed by the labels that the
         operator sees.
         """
-        found = {"records": self.records}
+        counts = {"records": self.records}
         if self.kind == "location":
             removed, contacts = divmod(self.gauge_total, TOMBSTONE_GAUGE_VALUE)
-            found = {
+            counts = {
                 "users": self.records - removed,
                 "contacts": contacts,
                 "removed users": removed,
             }
         return {
-            **found,
+            **counts,
             "free": self.free_slots,
             "leaked": self.leaked_slots,
             "slots": self.total_slots,
@@ -208,8 +208,8 @@ def write_header(
     arena.put_u64(_FILE_SIZE_OFFSET, arena.size)
     arena.put_u64(_CREATION_TIME_OFFSET, created_at)
     arena.put_u64(_HASH_SEED_OFFSET, seed)
-    for index, word in enumerate(geometry):
-        arena.put_u64(_GEOMETRY_OFFSET + 8 * index, word)
+    for index, value in enumerate(geometry):
+        arena.put_u64(_GEOMETRY_OFFSET + 8 * index, value)
     set_boot_id(arena, boot_id)
     arena.put(0, FILE_MAGIC)
     arena.put_u64(
@@ -236,9 +236,9 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")
-    words = range(_GEOMETRY_OFFSET, _GEOMETRY_OFFSET + 8 * _GEOMETRY_FIELD_COUNT, 8)
+    offsets = range(_GEOMETRY_OFFSET, _GEOMETRY_OFFSET + 8 * _GEOMETRY_FIELD_COUNT, 8)
     return FileHeader(
-        geometry=tuple(arena.u64(word) for word in words),
+        geometry=tuple(arena.u64(offset) for offset in offsets),
         hash_seed=arena.u64(_HASH_SEED_OFFSET),
         created_at=arena.u64(_CREATION_TIME_OFFSET),
         boot_id=arena.copy(_BOOT_ID_OFFSET, _BOOT_ID_BYTES).rstrip(b"\0"),

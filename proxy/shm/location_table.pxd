@@ -9,5 +9,5 @@ cdef uint64_t _TOMBSTONE_GAUGE_VALUE
 
 @cython.final
 cdef class LocationTable(FileTable):
-    @cython.locals(users="long long", contacts="long long", line="size_t", units="uint64_t")
+    @cython.locals(users="long long", contacts="long long", line="size_t", gauge_sum="uint64_t")
     cpdef tuple count_aors_and_bindings(self)

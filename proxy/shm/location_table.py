@@ -29,7 +29,7 @@ class LocationTable(FileTable):
             self.stripes_offset + (self.lock_stripe_mask + 1) * _CACHE_LINE_BYTES,
             _CACHE_LINE_BYTES,
         ):
-            units = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
-            users -= units // _TOMBSTONE_GAUGE_VALUE
-            contacts += units % _TOMBSTONE_GAUGE_VALUE
+            gauge_sum = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
+            users -= gauge_sum // _TOMBSTONE_GAUGE_VALUE
+            contacts += gauge_sum % _TOMBSTONE_GAUGE_VALUE
         return users, contacts

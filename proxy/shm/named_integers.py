@@ -22,9 +22,11 @@ _SLOT_BYTES: Final = 16
 class NamedSharedIntegers:
     """A shared memory file of 64-bit integers that processes look up by name."""
 
-    def __init__(self, arena: Arena, places: int) -> None:
+    def __init__(self, arena: Arena, slot_count: int) -> None:
         self.arena = arena
-        self._slot_offsets = range(_SLOTS_OFFSET, _SLOTS_OFFSET + places * _SLOT_BYTES, _SLOT_BYTES)
+        self._slot_offsets = range(
+            _SLOTS_OFFSET, _SLOTS_OFFSET + slot_count * _SLOT_BYTES, _SLOT_BYTES
+        )
 
     @staticmethod
     def create(path: str | None, capacity: int) -> NamedSharedIntegers:
@@ -58,16 +60,18 @@ class NamedSharedIntegers:
         replaced.
         """
         arena = self.arena
-        while not (found := self.find_offset(name)):
+        while not (existing := self.find_offset(name)):
             name_hash, hashes_in_use = _hash_name(name), {*map(_hash_name, in_use)}
             slots = [
                 (arena.u64(offset + 8), arena.u64(offset), offset) for offset in self._slot_offsets
             ]
-            if all(held != name_hash for _, held, _ in slots):
-                word, held, offset = min(slot for slot in slots if slot[1] not in hashes_in_use)
-                arena.compare_swap_u64(offset + 8, word, 0)
-                arena.compare_swap_u64(offset, held, name_hash)
-        return found
+            if all(slot_hash != name_hash for _, slot_hash, _ in slots):
+                value, slot_hash, offset = min(
+                    slot for slot in slots if slot[1] not in hashes_in_use
+                )
+                arena.compare_swap_u64(offset + 8, value, 0)
+                arena.compare_swap_u64(offset, slot_hash, name_hash)
+        return existing
 
 
 def _hash_name(name: bytes) -> int:

@@ -11,7 +11,7 @@ cdef BytesBuilder _encode_buffer
                end=Py_ssize_t)
 cpdef list decode_pairs(bytes blob)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, value_at=Py_ssize_t,
-               stop=Py_ssize_t)
+               pair_end=Py_ssize_t)
 cpdef bytes find_pair_value(bytes blob, bytes name)
 @cython.locals(draft=BytesBuilder, name=bytes, value=bytes, low=Py_ssize_t, high=Py_ssize_t)
 cpdef bytes encode_pairs(list items)

@@ -22,7 +22,7 @@ _encode_buffer = BytesBuilder()
 
 def decode_pairs(blob: bytes) -> NameValuePairs:
     """Decode a name-value list; raise CorruptRecord if it is truncated."""
-    found: NameValuePairs = []
+    pairs: NameValuePairs = []
     p = blob
     i = 0
     while i < len(blob):
@@ -33,9 +33,9 @@ def decode_pairs(blob: bytes) -> NameValuePairs:
         end = value_at + get_u16(p, name_end)
         if end > len(blob):
             raise CorruptRecord("a list in a record is cut off")
-        found.append((p[i + 1 : name_end], p[value_at:end]))
+        pairs.append((p[i + 1 : name_end], p[value_at:end]))
         i = end
-    return found
+    return pairs
 
 
 def find_pair_value(blob: bytes, name: bytes) -> bytes | None:
@@ -44,12 +44,12 @@ def find_pair_value(blob: bytes, name: bytes) -> bytes | None:
     offset, end = 0, len(blob)
     while offset < end:
         value_at = offset + p[offset] + 3
-        stop = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
-        if stop > end:
+        pair_end = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
+        if pair_end > end:
             raise CorruptRecord("a list in a record is cut off")
         if slice_equals(p, offset + 1, value_at - 2, name):
-            return p[value_at:stop]
-        offset = stop
+            return p[value_at:pair_end]
+        offset = pair_end
     return None
 
 

@@ -28,16 +28,16 @@ cdef class NonceTable:
     cdef int _lock_bucket(self, size_t bucket_offset) except -1
     @cython.locals(offset="size_t", _="int")
     cdef size_t _find_nonce_slot(self, size_t bucket_offset, uint64_t serial) except? 0
-    @cython.locals(offset="size_t", last="uint32_t", behind="uint32_t", window="uint64_t",
-                   same="bint", in_time="bint")
+    @cython.locals(offset="size_t", highest_nc="uint32_t", window_bit="uint32_t", window="uint64_t",
+                   is_same_request="bint", is_recent="bint")
     cdef int _record_use_locked(self, size_t bucket_offset, uint64_t serial, uint64_t issued_ms,
         uint32_t nc,
                   uint64_t request_hash, uint64_t now_s) except -1
-    @cython.locals(ahead="uint32_t", window="uint64_t", shifted="uint64_t")
+    @cython.locals(nc_step="uint32_t", window="uint64_t", new_window="uint64_t")
     cdef int _advance_nc(self, size_t offset, uint32_t previous_nc, uint32_t nc) except -1
-    @cython.locals(offset="size_t", evicting="bint", issued="uint64_t")
+    @cython.locals(offset="size_t", is_eviction="bint", old_issued_ms="uint64_t")
     cdef int _record_first_use(self, size_t bucket_offset, uint64_t serial, uint64_t issued_ms,
         uint32_t nc,
                         uint64_t request_hash, uint64_t now_s) except -1
-    @cython.locals(found="size_t", offset="size_t", _="int")
+    @cython.locals(oldest="size_t", offset="size_t", _="int")
     cdef size_t _free_or_oldest_slot(self, size_t bucket_offset) except 0

@@ -81,9 +81,9 @@ class NonceUsage(NamedTuple):
 class NonceTable:
     """The shared table of used nonce counts, for digest replay protection."""
 
-    def __init__(self, arena: Arena, sets: int, lifetime_ms: int) -> None:
+    def __init__(self, arena: Arena, bucket_count: int, lifetime_ms: int) -> None:
         self.arena = arena
-        self.bucket_index_mask = sets - 1
+        self.bucket_index_mask = bucket_count - 1
         self.lifetime_ms = lifetime_ms
         self.created_ms = arena.u64(_CREATION_TIME_OFFSET)
         arena.lock_wait_ns = 2_000_000
@@ -95,19 +95,19 @@ class NonceTable:
         Nonces issued before `now_ms` are treated as already used. The table is in anonymous shared
         memory if `path` is None.
         """
-        sets = 1
-        while sets * SLOTS_PER_BUCKET < nonces:
-            sets *= 2
-        size = _BUCKETS_OFFSET + sets * _BUCKET_BYTES
+        bucket_count = 1
+        while bucket_count * SLOTS_PER_BUCKET < nonces:
+            bucket_count *= 2
+        size = _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.cache_as_single_pages()
         arena.put_u64(_CREATION_TIME_OFFSET, now_ms)
-        for index in range(sets):
+        for index in range(bucket_count):
             arena.init_lock(_BUCKETS_OFFSET + index * _BUCKET_BYTES)
         layout.write_header(
-            arena, FILE_KIND, FILE_LAYOUT, (sets, lifetime_ms), created_at=now_ms // 1000
+            arena, FILE_KIND, FILE_LAYOUT, (bucket_count, lifetime_ms), created_at=now_ms // 1000
         )
-        return NonceTable(arena, sets, lifetime_ms)
+        return NonceTable(arena, bucket_count, lifetime_ms)
 
     @staticmethod
     def open_and_recover(path: str) -> NonceTable:
@@ -121,14 +121,14 @@ class NonceTable:
     def from_arena(arena: Arena) -> NonceTable:
         """Return the nonce table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        sets = header.geometry[0]
+        bucket_count = header.geometry[0]
         layout.raise_if_header_mismatch(
             arena,
-            sets < 1
-            or sets & (sets - 1) != 0
-            or _BUCKETS_OFFSET + sets * _BUCKET_BYTES != arena.size,
+            bucket_count < 1
+            or bucket_count & (bucket_count - 1) != 0
+            or _BUCKETS_OFFSET + bucket_count * _BUCKET_BYTES != arena.size,
         )
-        return NonceTable(arena, sets, header.geometry[1])
+        return NonceTable(arena, bucket_count, header.geometry[1])
 
     def record_use(
         self, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
@@ -183,22 +183,24 @@ class NonceTable:
     @property
     def occupied_slot_count(self) -> int:
         """The number of occupied slots, including those of expired nonces."""
-        taken = 0
+        count = 0
         for index in range(self.bucket_index_mask + 1):
-            first = _BUCKETS_OFFSET + index * _BUCKET_BYTES + _BUCKET_SLOTS_OFFSET
-            slot_offsets = range(first, first + SLOTS_PER_BUCKET * _SLOT_BYTES, _SLOT_BYTES)
-            taken += sum(self.arena.u64(offset) != 0 for offset in slot_offsets)
-        return taken
+            first_slot = _BUCKETS_OFFSET + index * _BUCKET_BYTES + _BUCKET_SLOTS_OFFSET
+            slot_offsets = range(
+                first_slot, first_slot + SLOTS_PER_BUCKET * _SLOT_BYTES, _SLOT_BYTES
+            )
+            count += sum(self.arena.u64(offset) != 0 for offset in slot_offsets)
+        return count
 
     @property
     def evicted_nonce_count(self) -> int:
         """The number of nonces that were evicted while still valid."""
-        ends = range(
+        offsets = range(
             _BUCKETS_OFFSET,
             _BUCKETS_OFFSET + (self.bucket_index_mask + 1) * _BUCKET_BYTES,
             _BUCKET_BYTES,
         )
-        return sum(self.arena.u64(offset + _EVICTION_COUNT_OFFSET) for offset in ends)
+        return sum(self.arena.u64(offset + _EVICTION_COUNT_OFFSET) for offset in offsets)
 
     def close(self) -> None:
         """Unmap the nonce table's shared memory."""
@@ -246,21 +248,21 @@ class NonceTable:
         offset = self._find_nonce_slot(bucket_offset, serial)
         if offset == 0:
             return self._record_first_use(bucket_offset, serial, issued_ms, nc, request_hash, now_s)
-        last = self.arena.u32(offset + _HIGHEST_NC_OFFSET)
-        if nc > last:
-            self._advance_nc(offset, last, nc)
-        elif nc == last:
-            same = self.arena.u64(offset + _REQUEST_HASH_OFFSET) == request_hash
-            in_time = (
+        highest_nc = self.arena.u32(offset + _HIGHEST_NC_OFFSET)
+        if nc > highest_nc:
+            self._advance_nc(offset, highest_nc, nc)
+        elif nc == highest_nc:
+            is_same_request = self.arena.u64(offset + _REQUEST_HASH_OFFSET) == request_hash
+            is_recent = (
                 now_s <= self.arena.u32(offset + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_WINDOW_S
             )
-            return _NONCE_ACCEPTED if same and in_time else _NONCE_REPLAYED
+            return _NONCE_ACCEPTED if is_same_request and is_recent else _NONCE_REPLAYED
         else:
-            behind = last - nc - 1
+            window_bit = highest_nc - nc - 1
             window = self.arena.u64(offset + _USED_NC_BITMAP_OFFSET)
-            if behind > 63 or (window >> behind) & 1:
+            if window_bit > 63 or (window >> window_bit) & 1:
                 return _NONCE_REPLAYED
-            self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, window | _U64_ONE << behind)
+            self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, window | _U64_ONE << window_bit)
             return _NONCE_ACCEPTED
         self.arena.put_u32(offset + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
         self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, request_hash)
@@ -272,15 +274,15 @@ class NonceTable:
         If the process crashes midway, all lower counts are left marked as used, so that no replay
         becomes possible.
         """
-        ahead = nc - previous_nc
+        nc_step = nc - previous_nc
         window = self.arena.u64(offset + _USED_NC_BITMAP_OFFSET)
-        shifted = (window << ahead) & _MASK64 if ahead < 64 else 0
-        if ahead <= 64:
-            shifted |= _U64_ONE << (ahead - 1)
+        new_window = (window << nc_step) & _MASK64 if nc_step < 64 else 0
+        if nc_step <= 64:
+            new_window |= _U64_ONE << (nc_step - 1)
         self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, 0)
         self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, _MASK64)
         self.arena.put_u32(offset + _HIGHEST_NC_OFFSET, nc)
-        self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, shifted)
+        self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, new_window)
         return 0
 
     def _record_first_use(
@@ -295,17 +297,19 @@ class NonceTable:
         if issued_ms <= self.arena.u64(bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET):
             return _NONCE_TOO_OLD
         offset = self._free_or_oldest_slot(bucket_offset)
-        evicting = self.arena.u64(offset) != 0
-        if evicting:
-            issued = self.arena.u64(offset + _ISSUE_TIME_OFFSET)
-            if issued >= issued_ms:  # the new nonce would be the one evicted
+        is_eviction = self.arena.u64(offset) != 0
+        if is_eviction:
+            old_issued_ms = self.arena.u64(offset + _ISSUE_TIME_OFFSET)
+            if old_issued_ms >= issued_ms:  # the new nonce would be the one evicted
                 return _NONCE_TOO_OLD
             self.arena.put_u64(
-                bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET, issued
+                bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET, old_issued_ms
             )  # always later than the previous value
             self.arena.put_u64(offset, 0)  # evicts the old nonce
-            evicting = issued + self.lifetime_ms > now_s * 1000  # an expired nonce does not count
-            if evicting:
+            is_eviction = (
+                old_issued_ms + self.lifetime_ms > now_s * 1000
+            )  # an expired nonce does not count
+            if is_eviction:
                 self.arena.put_u64(
                     bucket_offset + _EVICTION_COUNT_OFFSET,
                     self.arena.u64(bucket_offset + _EVICTION_COUNT_OFFSET) + 1,
@@ -316,7 +320,7 @@ class NonceTable:
         self.arena.put_u64(offset + _USED_NC_BITMAP_OFFSET, 0)
         self.arena.put_u64(offset + _REQUEST_HASH_OFFSET, request_hash)
         self.arena.put_u64(offset, serial)  # commit point
-        return _NONCE_ACCEPTED_WITH_EVICTION if evicting else _NONCE_ACCEPTED
+        return _NONCE_ACCEPTED_WITH_EVICTION if is_eviction else _NONCE_ACCEPTED
 
     def _drop_future_dated_nonces(self, bucket_offset: int, now_s: int) -> None:
         latest_ms = (now_s + _MAX_CLOCK_SKEW_S) * 1000
@@ -332,13 +336,13 @@ class NonceTable:
 
         If the bucket is full, return the offset of the slot that holds its oldest nonce.
         """
-        found = offset = bucket_offset + _BUCKET_SLOTS_OFFSET
+        oldest = offset = bucket_offset + _BUCKET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_BUCKET):
             if self.arena.u64(offset) == 0:
                 return offset
             if self.arena.u64(offset + _ISSUE_TIME_OFFSET) < self.arena.u64(
-                found + _ISSUE_TIME_OFFSET
+                oldest + _ISSUE_TIME_OFFSET
             ):
-                found = offset
+                oldest = offset
             offset += _SLOT_BYTES
-        return found
+        return oldest

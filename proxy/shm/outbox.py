@@ -119,21 +119,21 @@ class EventOutbox(EventFile):
 
     def pending_events(self, max_events: int) -> list[UndeliveredEvent]:
         """Return up to `max_events` of the events not yet accepted, oldest first."""
-        accepted = self.last_delivered_sequence
+        last_delivered = self.last_delivered_sequence
         offset = (
             self._last_read_position
             if self.ring.has_event(self._last_read_position)
             else self.ring.oldest_position()
         )
-        found: list[UndeliveredEvent] = []
+        events: list[UndeliveredEvent] = []
         for position, event in self._iter_events_from(offset):
-            if event.sequence_number <= accepted:
+            if event.sequence_number <= last_delivered:
                 self._last_read_position = position
-            elif len(found) == max_events:
+            elif len(events) == max_events:
                 break
             else:
-                found.append(event)
-        return found
+                events.append(event)
+        return events
 
     def newest_event_as_list(self) -> list[UndeliveredEvent]:
         """Return the most recently appended event as a list of one element.
@@ -159,5 +159,5 @@ class EventOutbox(EventFile):
                     number, body[_SEQUENCE_NUMBER_BYTES:text_at], body[text_at:].rstrip(b"\0")
                 ),
             )
-            following = ring.next_position(position)
-            position = following if ring.has_event(position) else 0
+            next_position = ring.next_position(position)
+            position = next_position if ring.has_event(position) else 0

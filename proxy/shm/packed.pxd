@@ -18,9 +18,9 @@ cdef extern from *:
 
 
 cdef inline bytearray zeroed_buffer(Py_ssize_t size):
-    cdef bytearray made = PyByteArray_FromStringAndSize(NULL, size)
-    memset(PyByteArray_AS_STRING(made), 0, size)
-    return made
+    cdef bytearray buffer = PyByteArray_FromStringAndSize(NULL, size)
+    memset(PyByteArray_AS_STRING(buffer), 0, size)
+    return buffer
 
 cdef inline bytearray mutable_copy(bytes record):
     return PyByteArray_FromStringAndSize(PyBytes_AS_STRING(record), PyBytes_GET_SIZE(record))

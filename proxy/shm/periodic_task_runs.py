@@ -24,11 +24,11 @@ class PeriodicTaskCoordinator:
     `row` is the current process's row in the process table. Times are monotonic ms.
     """
 
-    def __init__(self, words: NamedSharedIntegers, row: int) -> None:
-        self._task_states = words
-        self._arena = words.arena
+    def __init__(self, task_states: NamedSharedIntegers, row: int) -> None:
+        self._task_states = task_states
+        self._arena = task_states.arena
         self._own_process_index = row
-        for offset in words.integer_offsets():  # end the runs of this row's previous process
+        for offset in task_states.integer_offsets():  # end the runs of this row's previous process
             self._release_task_if_owned(offset)
 
     def try_begin_run(
@@ -40,12 +40,14 @@ class PeriodicTaskCoordinator:
         since the last run started and that no live process is still running it.
         """
         offset = self._task_states.find_or_allocate(name)
-        word = self._arena.u64(offset)
-        runner = word & _RUNNING_PROCESS_MASK
-        if word and (now_ms < (word >> 16) + interval_ms or (runner and is_row_alive(runner - 1))):
+        state = self._arena.u64(offset)
+        runner = state & _RUNNING_PROCESS_MASK
+        if state and (
+            now_ms < (state >> 16) + interval_ms or (runner and is_row_alive(runner - 1))
+        ):
             return False
         return self._arena.compare_swap_u64(
-            offset, word, now_ms << 16 | self._own_process_index + 1
+            offset, state, now_ms << 16 | self._own_process_index + 1
         )
 
     def end_run(self, name: bytes) -> None:
@@ -55,6 +57,6 @@ class PeriodicTaskCoordinator:
             self._release_task_if_owned(offset)
 
     def _release_task_if_owned(self, offset: int) -> None:
-        word = self._arena.u64(offset)
-        if word & _RUNNING_PROCESS_MASK == self._own_process_index + 1:
-            self._arena.compare_swap_u64(offset, word, word & ~_RUNNING_PROCESS_MASK)
+        state = self._arena.u64(offset)
+        if state & _RUNNING_PROCESS_MASK == self._own_process_index + 1:
+            self._arena.compare_swap_u64(offset, state, state & ~_RUNNING_PROCESS_MASK)

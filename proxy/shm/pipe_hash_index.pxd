@@ -14,7 +14,9 @@ cdef class RateLimitHashIndex:
     cdef int64_t _index_mask
     cdef uint64_t _hash_seed
 
-    @cython.locals(passed="int64_t", step="int64_t", offset="int64_t", probe_length="int64_t")
+    @cython.locals(tags_on_path="int64_t", step="int64_t", offset="int64_t", probe_length="int64_t")
     cpdef int clear_deletion_markers(self, int64_t index) except -1
-    @cython.locals(number="uint64_t", offset="size_t", length="uint32_t", first="int64_t")
+    @cython.locals(
+        entry_number="uint64_t", offset="size_t", length="uint32_t", home_index="int64_t"
+    )
     cdef int64_t _probe_length(self, int64_t index) except -1

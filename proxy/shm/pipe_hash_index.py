@@ -33,20 +33,20 @@ class RateLimitHashIndex:
         must step over. Clearing the markers keeps failed lookups short. A marker stays if a lookup
         of an existing pipe passes through it. No entry moves, so concurrent lookups still succeed.
         """
-        passed = 0  # tags, from `index` backwards, that are on a probe path
+        tags_on_path = 0  # tags, from `index` backwards, that are on a probe path
         for step in range(1, self._index_mask + 1):
             offset = (index + step) & self._index_mask
             if self._arena.u64(_HASH_INDEX_OFFSET + 8 * offset) == 0:
                 break
-            passed = max(passed, self._probe_length(offset) - step)
+            tags_on_path = max(tags_on_path, self._probe_length(offset) - step)
         for step in range(self._index_mask + 1):
             offset = (index - step) & self._index_mask
             if self._arena.u64(_HASH_INDEX_OFFSET + 8 * offset) == 0:
                 break
             probe_length = self._probe_length(offset)
-            if probe_length == 0 and step >= passed:
+            if probe_length == 0 and step >= tags_on_path:
                 self._arena.put_u64(_HASH_INDEX_OFFSET + 8 * offset, 0)
-            passed = max(passed, step + probe_length)
+            tags_on_path = max(tags_on_path, step + probe_length)
         return 0
 
     def _probe_length(self, index: int) -> int:
@@ -54,13 +54,13 @@ class RateLimitHashIndex:
 
         Return 0 if that slot holds no rate limit pipe.
         """
-        number = self._arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
-        if not 0 < number <= self._capacity:
+        entry_number = self._arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
+        if not 0 < entry_number <= self._capacity:
             return 0
-        offset = self._entries_offset + (number - 1) * self._entry_bytes
+        offset = self._entries_offset + (entry_number - 1) * self._entry_bytes
         length = self._arena.u32(offset + _NAME_LENGTH_OFFSET)
-        first = (
+        home_index = (
             self._arena.hash_range(offset + _NAME_OFFSET, min(length, _NAME_BYTES), self._hash_seed)
             >> 32
         )
-        return ((index - first) & self._index_mask) + 1
+        return ((index - home_index) & self._index_mask) + 1

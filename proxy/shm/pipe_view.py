@@ -107,10 +107,10 @@ def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
     newest = now_ms // timing.slot_period_ms
     counts = []
     for epoch in range(newest - timing.window_slot_count + 1, newest + 1):
-        word = pipes.arena.u64(
+        counter = pipes.arena.u64(
             entry + at.WINDOW_SLOT_COUNTS_OFFSET + 8 * (epoch % timing.stored_slot_count)
         )
-        counts.append(word & _MASK32 if word >> 32 == epoch & _MASK32 else 0)
+        counts.append(counter & _MASK32 if counter >> 32 == epoch & _MASK32 else 0)
     return counts
 
 
@@ -121,8 +121,8 @@ def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
-    for word in range(at.OFFERED_REQUEST_COUNTS_OFFSET, at.PEER_REQUEST_COUNTS_OFFSET, 8):
-        pipes.arena.put_u64(entry + word, 0)
+    for offset in range(at.OFFERED_REQUEST_COUNTS_OFFSET, at.PEER_REQUEST_COUNTS_OFFSET, 8):
+        pipes.arena.put_u64(entry + offset, 0)
     for slot in range(pipes.timing.stored_slot_count):
         pipes.arena.put_u64(entry + at.WINDOW_SLOT_COUNTS_OFFSET + 8 * slot, 0)
     return True
@@ -144,8 +144,8 @@ def store_load_sample(pipes: RateLimitTable, load: float, queued_bytes: int, now
 
 def get_pid_gains(pipes: RateLimitTable) -> PidGains:
     """Return the gains of the PID controller that the FEEDBACK rate limit algorithm uses."""
-    words = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * index) for index in range(3))
-    return PidGains(*((word - (word >> 63 << 64)) / _PID_GAIN_SCALE for word in words))
+    raw_gains = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * index) for index in range(3))
+    return PidGains(*((raw - (raw >> 63 << 64)) / _PID_GAIN_SCALE for raw in raw_gains))
 
 
 def set_pid_gains(pipes: RateLimitTable, gains: PidGains) -> None:
@@ -173,7 +173,7 @@ def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, i
 
     The counts are absolute, so a duplicated or lost report is corrected by the next one.
     """
-    found = []
+    counts = []
     for entry in pipes.active_pipe_offsets(now_ms):
         count = pipes.recently_admitted_count(
             entry, pipes.arena.u32(entry + at.ALGORITHM_OFFSET), now_ms
@@ -183,8 +183,8 @@ def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, i
                 pipes.arena.u32(entry + at.PIPE_NAME_LENGTH_OFFSET),
                 bounds.MAX_RATE_LIMIT_NAME_BYTES,
             )
-            found.append((pipes.arena.copy(entry + at.PIPE_NAME_OFFSET, length), count))
-    return found
+            counts.append((pipes.arena.copy(entry + at.PIPE_NAME_OFFSET, length), count))
+    return counts
 
 
 def store_peer_count(
@@ -207,18 +207,18 @@ def store_peer_count(
     slot = _find_peer_slot(pipes, entry, node, now_ms)
     if slot < 0:
         return False
-    where = entry + at.PEER_REQUEST_COUNTS_OFFSET + slot * at.PEER_SLOT_BYTES
+    offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + slot * at.PEER_SLOT_BYTES
     arena = pipes.arena
-    if arena.u32(where) != node or arena.u64(where + 8) != incarnation:
-        if arena.u32(where) == node and arena.u64(where + 8) > incarnation:
+    if arena.u32(offset) != node or arena.u64(offset + 8) != incarnation:
+        if arena.u32(offset) == node and arena.u64(offset + 8) > incarnation:
             return False
-        arena.put_u64(where + 16, 0)  # an incomplete slot counts as zero
-        arena.put_u32(where, node)
-        arena.put_u64(where + 8, incarnation)
+        arena.put_u64(offset + 16, 0)  # an incomplete slot counts as zero
+        arena.put_u32(offset, node)
+        arena.put_u64(offset + 8, incarnation)
     if arena.u32(entry + at.USED_PEER_SLOT_COUNT_OFFSET) <= slot:
         arena.put_u32(entry + at.USED_PEER_SLOT_COUNT_OFFSET, slot + 1)
-    told_at = now_ms // MS_PER_DECISECOND & _MASK32
-    arena.put_u64(where + 16, told_at << 32 | min(count, _MASK32))
+    reported_at = now_ms // MS_PER_DECISECOND & _MASK32
+    arena.put_u64(offset + 16, reported_at << 32 | min(count, _MASK32))
     if count:
         arena.put_u64(entry + at.LAST_USE_TIME_OFFSET, now_ms)
     return True
@@ -229,15 +229,15 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
 
     If the peer has no slot yet, return an unused or expired one, or -1 if there is none.
     """
-    free = -1
+    free_index = -1
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
-        where = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
-        holder = pipes.arena.u32(where)
-        if holder == node:
+        offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
+        slot_node = pipes.arena.u32(offset)
+        if slot_node == node:
             return index
-        if holder == 0 or not _is_peer_count_fresh(pipes.arena.u64(where + 16), now_ms):
-            free = index
-    return free
+        if slot_node == 0 or not _is_peer_count_fresh(pipes.arena.u64(offset + 16), now_ms):
+            free_index = index
+    return free_index
 
 
 def _is_peer_count_fresh(packed_count: int, now_ms: int) -> bool:
@@ -254,8 +254,8 @@ def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int,
     """Return the request count that each peer node recently reported for a rate limit pipe."""
     counts = {}
     for index in range(bounds.MAX_RATE_LIMIT_PEER_NODES):
-        where = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
-        word = pipes.arena.u64(where + 16)
-        if _is_peer_count_fresh(word, now_ms):
-            counts[pipes.arena.u32(where)] = word & _MASK32
+        offset = entry + at.PEER_REQUEST_COUNTS_OFFSET + index * at.PEER_SLOT_BYTES
+        counter = pipes.arena.u64(offset + 16)
+        if _is_peer_count_fresh(counter, now_ms):
+            counts[pipes.arena.u32(offset)] = counter & _MASK32
     return counts

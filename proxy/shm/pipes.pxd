@@ -47,65 +47,68 @@ cdef class RateLimitTable:
     @cython.locals(epoch="uint64_t", counter_offset="size_t")
     cdef int _check_sliding_window(self, size_t offset, uint64_t limit, uint32_t algorithm,
                           uint64_t now_ms) except -1
-    @cython.locals(period="uint64_t", slots="uint64_t", epoch="uint64_t", oldest="uint64_t",
-                   before="uint64_t", span="uint64_t")
+    @cython.locals(period="uint64_t", slots="uint64_t", epoch="uint64_t", oldest_epoch="uint64_t",
+                   oldest_count="uint64_t", span="uint64_t")
     cdef uint64_t _admitted_in_last_second(self, size_t offset, uint64_t now_ms) except? 0
     @cython.locals(epoch="uint64_t")
     cdef int _check_taildrop(self, size_t offset, uint64_t limit, uint64_t now_ms) except -1
-    @cython.locals(number="uint64_t", offered="uint64_t")
+    @cython.locals(request_number="uint64_t", offered="uint64_t")
     cdef int _check_red(self, size_t offset, uint64_t limit, uint64_t now_ms) except -1
-    @cython.locals(number="uint64_t")
+    @cython.locals(request_number="uint64_t")
     cdef bint _should_drop_for_cpu_load(self, size_t offset, uint64_t now_ms) except *
     @cython.locals(sampled_at="uint64_t")
     cdef bint _has_fresh_load_sample(self, uint64_t now_ms) except *
-    @cython.locals(oldest="uint64_t", span="uint64_t")
+    @cython.locals(oldest_epoch="uint64_t", span="uint64_t")
     cpdef uint64_t recently_admitted_count(
         self, size_t offset, uint32_t algorithm, uint64_t now_ms
     ) except? 0
-    @cython.locals(remotes="uint32_t", taken="uint64_t")
+    @cython.locals(peer_count="uint32_t", used="uint64_t")
     cdef uint64_t _remaining_quota(self, size_t offset, uint64_t limit, uint64_t now_ms) except? 0
-    @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", index="size_t")
+    @cython.locals(oldest="uint64_t", total="uint64_t", counter="uint64_t", index="size_t")
     cpdef uint64_t _sum_peer_request_counts(self, size_t offset, uint64_t now_ms) except? 0
     cdef uint64_t _increment_interval_counter(
         self, size_t counters_offset, uint64_t epoch
     ) except? 0
     @cython.locals(epoch="uint64_t", current="uint64_t", previous="uint64_t")
     cdef uint64_t _sliding_window_count(self, size_t counters_offset, uint64_t now_ms) except? 0
-    @cython.locals(word="uint64_t")
+    @cython.locals(counter="uint64_t")
     cdef uint64_t _read_counter(self, size_t offset, uint64_t epoch) except? 0
-    @cython.locals(word="uint64_t", changed="uint64_t", current="bint", _=int)
+    @cython.locals(counter="uint64_t", new_counter="uint64_t", is_current="bint", _=int)
     cdef uint64_t _increment_counter(self, size_t offset, uint64_t epoch) except? 0
-    @cython.locals(word="uint64_t", _=int)
+    @cython.locals(counter="uint64_t", _=int)
     cdef int _undo_increment(self, size_t offset, uint64_t epoch) except -1
     cdef int _update_pipe_on_use(self, size_t offset, uint64_t limit, uint32_t algorithm,
         uint64_t now_ms) except -1
     @cython.locals(tag="int64_t")
     cpdef size_t find_pipe_offset(self, bytes name) except? 0
-    @cython.locals(hashed="uint64_t", mask="size_t", index="size_t", _="size_t", word="uint64_t",
-                   offset="size_t")
+    @cython.locals(
+        name_hash="uint64_t", mask="size_t", index="size_t", _="size_t", index_entry="uint64_t",
+        offset="size_t",
+    )
     cdef int64_t _find_in_hash_index(self, bytes name) except? -1
     cdef size_t _entry_offset(self, size_t entry_index) noexcept
     cdef bytes _shorten_pipe_name(self, bytes name)
-    @cython.locals(offset="size_t", number="int64_t")
+    @cython.locals(offset="size_t", entry_index="int64_t")
     cpdef size_t find_or_create_pipe(self, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
     @cython.locals(
-        offset="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t"
+        offset="size_t", name_hash="uint64_t", index="size_t", index_entry="uint64_t",
+        tag="uint64_t",
     )
     cdef size_t _init_entry(self, size_t entry_index, bytes name, uint64_t limit,
         uint32_t algorithm,
                       uint64_t now_ms) except? 0
-    @cython.locals(hint="uint32_t", number="int64_t", step="uint32_t", tried="uint32_t")
+    @cython.locals(hint="uint32_t", entry_index="int64_t", step="uint32_t", candidate="uint32_t")
     cdef int64_t _find_free_entry(self, uint64_t now_ms) except? -1
     cdef bint _is_idle(self, size_t offset, uint64_t now_ms, uint64_t min_idle_ms) except *
     @cython.locals(offset="size_t", length="uint32_t", index="int64_t", mask="int64_t")
     cdef int _remove_pipe(self, size_t entry_index) except -1
-    @cython.locals(removed="int", longer="uint64_t", number="size_t")
+    @cython.locals(removed="int", lifetime_ms="uint64_t", entry_index="size_t")
     cpdef int remove_idle_pipes(self, uint64_t now_ms) except -1
     cdef bint _lock(self) except *
-    @cython.locals(live="uint32_t", number="uint64_t", index="size_t")
+    @cython.locals(live_count="uint32_t", entry_index="uint64_t", index="size_t")
     cpdef int _repair_after_lock_holder_crash(self) except -1
-    @cython.locals(number="uint64_t", index="size_t", found="list")
+    @cython.locals(entry_number="uint64_t", index="size_t", offsets="list")
     cpdef list all_pipe_offsets(self)
-    @cython.locals(found=list, number="uint32_t", offset="size_t", used_at="uint64_t")
+    @cython.locals(offsets=list, entry_index="uint32_t", offset="size_t", used_at="uint64_t")
     cpdef list active_pipe_offsets(self, uint64_t now_ms)

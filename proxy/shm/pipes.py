@@ -69,13 +69,13 @@ class RateLimitTable:
     """The shared rate limiters (pipes) of one node. Times are system-wide monotonic ms."""
 
     def __init__(self, arena: Arena, capacity: int, timing: PipeTiming, seed: int) -> None:
-        plan = pipe_layout.compute_pipe_file_geometry(capacity, timing)
+        geometry = pipe_layout.compute_pipe_file_geometry(capacity, timing)
         self.arena = arena
         self.timing = timing
         self.capacity = capacity
-        self.hash_index_slot_count = plan.hash_index_slot_count
-        self.entries_offset = plan.entries_offset
-        self.entry_bytes = plan.entry_bytes
+        self.hash_index_slot_count = geometry.hash_index_slot_count
+        self.entries_offset = geometry.entries_offset
+        self.entry_bytes = geometry.entry_bytes
         self.seed = seed
         self._timer_interval_ms = timing.timer_interval_ms
         self._slot_period_ms = timing.slot_period_ms
@@ -92,11 +92,13 @@ class RateLimitTable:
         path: str | None, capacity: int, timing: PipeTiming, *, seed: int = 0
     ) -> RateLimitTable:
         """Create an empty pipe table; anonymous shared memory if `path` is None."""
-        plan = pipe_layout.compute_pipe_file_geometry(capacity, timing)
-        arena = layout.allocate_shared_file(path, plan.file_bytes)
+        geometry = pipe_layout.compute_pipe_file_geometry(capacity, timing)
+        arena = layout.allocate_shared_file(path, geometry.file_bytes)
         arena.init_lock(_LOCK_OFFSET)
-        words = (capacity, *map(int, timing))
-        layout.write_header(arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT, words, seed=seed)
+        header_fields = (capacity, *map(int, timing))
+        layout.write_header(
+            arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT, header_fields, seed=seed
+        )
         return RateLimitTable(arena, capacity, timing, seed)
 
     @staticmethod
@@ -105,12 +107,13 @@ class RateLimitTable:
         it.
         """
         header = layout.read_header(arena, pipe_layout.FILE_KIND, pipe_layout.FILE_LAYOUT)
-        words = header.geometry
-        timing = PipeTiming(words[1], words[2], words[3], bool(words[4]), words[5])
+        geometry = header.geometry
+        timing = PipeTiming(geometry[1], geometry[2], geometry[3], bool(geometry[4]), geometry[5])
         layout.raise_if_header_mismatch(
-            arena, pipe_layout.compute_pipe_file_geometry(words[0], timing).file_bytes != arena.size
+            arena,
+            pipe_layout.compute_pipe_file_geometry(geometry[0], timing).file_bytes != arena.size,
         )
-        return RateLimitTable(arena, words[0], timing, header.hash_seed)
+        return RateLimitTable(arena, geometry[0], timing, header.hash_seed)
 
     # -- admission ----------------------------------------------------------------------------
 
@@ -186,17 +189,18 @@ class RateLimitTable:
         period = min(self._slot_period_ms, _PER_SECOND_ALGORITHM_MAX_SLOT_MS)
         slots = (999 + period) // period
         epoch = now_ms // period
-        oldest = (epoch - slots) & _MASK32
-        before = self._read_counter(
-            offset + _WINDOW_SLOT_COUNTS_OFFSET + 8 * (oldest % self._stored_slot_count), oldest
+        oldest_epoch = (epoch - slots) & _MASK32
+        oldest_count = self._read_counter(
+            offset + _WINDOW_SLOT_COUNTS_OFFSET + 8 * (oldest_epoch % self._stored_slot_count),
+            oldest_epoch,
         )
-        if before != 0:
-            before = (before * (period - now_ms % period) + period - 1) // period
+        if oldest_count != 0:
+            oldest_count = (oldest_count * (period - now_ms % period) + period - 1) // period
         span = slots - 1 + _MAX_CLOCK_SKEW_INTERVALS
-        return before + self.arena.sum_recent_counts(
+        return oldest_count + self.arena.sum_recent_counts(
             offset + _WINDOW_SLOT_COUNTS_OFFSET,
             self._stored_slot_count,
-            (oldest + 1) & _MASK32,
+            (oldest_epoch + 1) & _MASK32,
             span,
         )
 
@@ -213,19 +217,21 @@ class RateLimitTable:
         return ADMITTED
 
     def _check_red(self, offset: int, limit: int, now_ms: int) -> int:
-        number = self._increment_interval_counter(
+        request_number = self._increment_interval_counter(
             offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
         )
         offered = self._sliding_window_count(offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms)
-        if offered > limit and not is_in_sample_fraction(number, limit, offered):
+        if offered > limit and not is_in_sample_fraction(request_number, limit, offered):
             return REJECTED
         return self._check_taildrop(offset, limit, now_ms)
 
     def _should_drop_for_cpu_load(self, offset: int, now_ms: int) -> bool:
-        number = self._increment_interval_counter(
+        request_number = self._increment_interval_counter(
             offset + _OFFERED_REQUEST_COUNTS_OFFSET, now_ms // self._timer_interval_ms
         )
-        return is_in_sample_fraction(number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000)
+        return is_in_sample_fraction(
+            request_number, self.arena.u32(offset + _DROP_RATE_OFFSET), 10_000
+        )
 
     def _has_fresh_load_sample(self, now_ms: int) -> bool:
         sampled_at = self.arena.u64(_LOAD_SAMPLE_TIME_OFFSET)
@@ -236,10 +242,10 @@ class RateLimitTable:
         `offset`.
         """
         if algorithm == _SLIDING_WINDOW_ALGORITHM:
-            oldest = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
+            oldest_epoch = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
             span = self._window_slot_count - 1 + _MAX_CLOCK_SKEW_INTERVALS
             return self.arena.sum_recent_counts(
-                offset + _WINDOW_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest, span
+                offset + _WINDOW_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest_epoch, span
             )
         if algorithm == _PER_SECOND_ALGORITHM:
             return self._admitted_in_last_second(offset, now_ms)
@@ -250,11 +256,11 @@ class RateLimitTable:
 
         This is `limit` minus the requests that peer nodes have admitted, but at least 0.
         """
-        remotes = self.arena.u32(offset + _USED_PEER_SLOT_COUNT_OFFSET)
-        if remotes == 0:
+        peer_count = self.arena.u32(offset + _USED_PEER_SLOT_COUNT_OFFSET)
+        if peer_count == 0:
             return limit
-        taken = self._sum_peer_request_counts(offset, now_ms)
-        return limit - taken if taken < limit else 0
+        used = self._sum_peer_request_counts(offset, now_ms)
+        return limit - used if used < limit else 0
 
     def _sum_peer_request_counts(self, offset: int, now_ms: int) -> int:
         """Return how many requests the peer nodes have recently admitted through a rate limit pipe.
@@ -264,15 +270,15 @@ class RateLimitTable:
         oldest = (now_ms // 100 - _PEER_COUNT_TTL_DECISECONDS) & _MASK32
         total = 0
         for index in range(_MAX_PEERS_PER_PIPE):
-            word = self.arena.u64(
+            counter = self.arena.u64(
                 offset + _PEER_REQUEST_COUNTS_OFFSET + index * _PEER_SLOT_BYTES + 16
             )
             if (
-                word != 0
-                and ((word >> 32) - oldest) & _MASK32
+                counter != 0
+                and ((counter >> 32) - oldest) & _MASK32
                 <= _PEER_COUNT_TTL_DECISECONDS + _MAX_CLOCK_SKEW_INTERVALS
             ):
-                total += word & _MASK32
+                total += counter & _MASK32
         return total
 
     # -- counting -----------------------------------------------------------------------------
@@ -297,26 +303,31 @@ class RateLimitTable:
         )
 
     def _read_counter(self, offset: int, epoch: int) -> int:
-        word = self.arena.u64(offset)
+        counter = self.arena.u64(offset)
         return (
-            word & _MASK32 if ((word >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS else 0
+            counter & _MASK32
+            if ((counter >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS
+            else 0
         )
 
     def _increment_counter(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
-            word = self.arena.u64(offset)
-            current = ((word >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS
-            changed = word + 1 if current else (epoch << 32) | 1
-            if self.arena.compare_swap_u64(offset, word, changed):
-                return changed & _MASK32
+            counter = self.arena.u64(offset)
+            is_current = ((counter >> 32) - epoch) & _MASK32 <= _MAX_CLOCK_SKEW_INTERVALS
+            new_counter = counter + 1 if is_current else (epoch << 32) | 1
+            if self.arena.compare_swap_u64(offset, counter, new_counter):
+                return new_counter & _MASK32
         raise LockTimeout(f"{self.arena.path}: too many concurrent changes to a counter")
 
     def _undo_increment(self, offset: int, epoch: int) -> int:
         for _ in range(_MAX_CAS_ATTEMPTS):
-            word = self.arena.u64(offset)
-            if word & _MASK32 == 0 or ((word >> 32) - epoch) & _MASK32 > _MAX_CLOCK_SKEW_INTERVALS:
+            counter = self.arena.u64(offset)
+            if (
+                counter & _MASK32 == 0
+                or ((counter >> 32) - epoch) & _MASK32 > _MAX_CLOCK_SKEW_INTERVALS
+            ):
                 return 0
-            if self.arena.compare_swap_u64(offset, word, word - 1):
+            if self.arena.compare_swap_u64(offset, counter, counter - 1):
                 return 0
         return 0  # the extra count expires with its slot
 
@@ -346,16 +357,16 @@ class RateLimitTable:
         )
 
     def _find_in_hash_index(self, name: bytes) -> int:
-        hashed = hash64(name, self.seed)
+        name_hash = hash64(name, self.seed)
         mask = self.hash_index_slot_count - 1
-        index = (hashed >> 32) & mask
-        hashed &= _MASK32
+        index = (name_hash >> 32) & mask
+        name_hash &= _MASK32
         for _ in range(self.hash_index_slot_count):
-            word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
-            if word == 0:
+            index_entry = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
+            if index_entry == 0:
                 return -1
-            if word >> 32 == hashed and 0 < word & _MASK32 <= self.capacity:
-                offset = self._entry_offset((word & _MASK32) - 1)
+            if index_entry >> 32 == name_hash and 0 < index_entry & _MASK32 <= self.capacity:
+                offset = self._entry_offset((index_entry & _MASK32) - 1)
                 if self.arena.u32(offset + _PIPE_NAME_LENGTH_OFFSET) == len(
                     name
                 ) and self.arena.equals(offset + _PIPE_NAME_OFFSET, name):
@@ -381,9 +392,9 @@ class RateLimitTable:
         try:
             offset = self.find_pipe_offset(name)
             if offset == 0:
-                number = self._find_free_entry(now_ms)
-                if number >= 0:
-                    offset = self._init_entry(number, name, limit, algorithm, now_ms)
+                entry_index = self._find_free_entry(now_ms)
+                if entry_index >= 0:
+                    offset = self._init_entry(entry_index, name, limit, algorithm, now_ms)
             return offset
         finally:
             self.arena.unlock(_LOCK_OFFSET)
@@ -399,14 +410,14 @@ class RateLimitTable:
         self.arena.put_u32(offset + _ALGORITHM_OFFSET, algorithm)
         self.arena.put_u64(offset + _LAST_USE_TIME_OFFSET, now_ms)
         self.arena.put_u32(offset, 1)
-        hashed = hash64(name, self.seed)
-        index = (hashed >> 32) & (self.hash_index_slot_count - 1)
+        name_hash = hash64(name, self.seed)
+        index = (name_hash >> 32) & (self.hash_index_slot_count - 1)
         while True:
-            word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
-            if word == 0 or word & _MASK32 == _DELETED_HASH_SLOT_MARKER:
+            index_entry = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
+            if index_entry == 0 or index_entry & _MASK32 == _DELETED_HASH_SLOT_MARKER:
                 break
             index = (index + 1) & (self.hash_index_slot_count - 1)
-        tag = (hashed & _MASK32) << 32 | (entry_index + 1)
+        tag = (name_hash & _MASK32) << 32 | (entry_index + 1)
         self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, tag)  # commit point
         self.arena.put_u32(_PIPE_COUNT_OFFSET, self.arena.u32(_PIPE_COUNT_OFFSET) + 1)
         return offset
@@ -417,15 +428,15 @@ class RateLimitTable:
         If the table is full, an idle pipe is evicted.
         """
         hint = self.arena.u32(_NEXT_FREE_ENTRY_HINT_OFFSET)
-        number = -1
+        entry_index = -1
         if self.arena.u32(_PIPE_COUNT_OFFSET) >= self.capacity:
             for step in range(min(_MAX_EVICTION_SCAN_ENTRIES, self.capacity)):
-                tried = (hint + step) % self.capacity
+                candidate = (hint + step) % self.capacity
                 if self._is_idle(
-                    self._entry_offset(tried), now_ms, self._request_count_lifetime_ms
+                    self._entry_offset(candidate), now_ms, self._request_count_lifetime_ms
                 ):
-                    self._remove_pipe(tried)
-                    number = tried
+                    self._remove_pipe(candidate)
+                    entry_index = candidate
                     break
             else:
                 self.arena.put_u32(
@@ -435,13 +446,13 @@ class RateLimitTable:
                 return -1
         else:
             for step in range(self.capacity):
-                tried = (hint + step) % self.capacity
-                if self.arena.u32(self._entry_offset(tried)) == 0:
-                    number = tried
+                candidate = (hint + step) % self.capacity
+                if self.arena.u32(self._entry_offset(candidate)) == 0:
+                    entry_index = candidate
                     break
-        if number >= 0:
-            self.arena.put_u32(_NEXT_FREE_ENTRY_HINT_OFFSET, (number + 1) % self.capacity)
-        return number
+        if entry_index >= 0:
+            self.arena.put_u32(_NEXT_FREE_ENTRY_HINT_OFFSET, (entry_index + 1) % self.capacity)
+        return entry_index
 
     def _is_idle(self, offset: int, now_ms: int, min_idle_ms: int) -> bool:
         if self.arena.u32(offset) == 0 or self.arena.u32(offset + _IS_PRECONFIGURED_OFFSET) != 0:
@@ -481,12 +492,12 @@ class RateLimitTable:
         if not self._lock():  # also repairs the table if the last holder died
             return 0
         self.arena.unlock(_LOCK_OFFSET)
-        longer = max(self.timing.idle_expiry_ms, self._request_count_lifetime_ms)
-        for number in range(self.capacity):
-            if self._is_idle(self._entry_offset(number), now_ms, longer) and self._lock():
+        lifetime_ms = max(self.timing.idle_expiry_ms, self._request_count_lifetime_ms)
+        for entry_index in range(self.capacity):
+            if self._is_idle(self._entry_offset(entry_index), now_ms, lifetime_ms) and self._lock():
                 try:
-                    if self._is_idle(self._entry_offset(number), now_ms, longer):
-                        self._remove_pipe(number)
+                    if self._is_idle(self._entry_offset(entry_index), now_ms, lifetime_ms):
+                        self._remove_pipe(entry_index)
                         removed += 1
                 finally:
                     self.arena.unlock(_LOCK_OFFSET)
@@ -506,39 +517,39 @@ class RateLimitTable:
 
         Each entry's in-use flag and the number of pipes are rebuilt from the hash index.
         """
-        live = 0
-        for number in range(self.capacity):
-            self.arena.put_u32(self._entry_offset(number), 0)
+        live_count = 0
+        for entry_index in range(self.capacity):
+            self.arena.put_u32(self._entry_offset(entry_index), 0)
         for index in range(self.hash_index_slot_count):
-            number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
-            if 0 < number <= self.capacity:
-                self.arena.put_u32(self._entry_offset(number - 1), 1)
-                live += 1
-        self.arena.put_u32(_PIPE_COUNT_OFFSET, live)
+            entry_index = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
+            if 0 < entry_index <= self.capacity:
+                self.arena.put_u32(self._entry_offset(entry_index - 1), 1)
+                live_count += 1
+        self.arena.put_u32(_PIPE_COUNT_OFFSET, live_count)
         return 0
 
     def all_pipe_offsets(self) -> list[int]:
         """Return the shared memory offsets of the entries of all rate limit pipes."""
-        found = []
+        offsets = []
         for index in range(self.hash_index_slot_count):
-            number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
-            if 0 < number <= self.capacity:
-                found.append(self._entry_offset(number - 1))
-        return found
+            entry_number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
+            if 0 < entry_number <= self.capacity:
+                offsets.append(self._entry_offset(entry_number - 1))
+        return offsets
 
     def active_pipe_offsets(self, now_ms: int) -> list[int]:
         """Return the entry offsets of the pipes that may have admitted requests recently."""
-        found = []
-        for number in range(self.capacity):
-            offset = self._entry_offset(number)
+        offsets = []
+        for entry_index in range(self.capacity):
+            offset = self._entry_offset(entry_index)
             used_at = self.arena.u64(offset + _LAST_USE_TIME_OFFSET)
             if (
                 self.arena.u32(offset)
                 and used_at + _LAST_USE_TIME_RESOLUTION_MS + self._request_count_lifetime_ms
                 > now_ms
             ):
-                found.append(offset)
-        return found
+                offsets.append(offset)
+        return offsets
 
     @property
     def pipe_count(self) -> int:

@@ -10,16 +10,16 @@ from proxy.shm.named_integers import NamedSharedIntegers
 class PolicyCounters:
     """The custom policy counters declared in the configuration."""
 
-    def __init__(self, words: NamedSharedIntegers, names: Iterable[str]) -> None:
-        self._arena = words.arena
+    def __init__(self, integers: NamedSharedIntegers, names: Iterable[str]) -> None:
+        self._arena = integers.arena
         in_use = [name.encode() for name in names]
         self._offset_by_counter_name = {
-            name.decode(): words.find_or_allocate(name, in_use) for name in in_use
+            name.decode(): integers.find_or_allocate(name, in_use) for name in in_use
         }
 
-    def count(self, name: str, by: int) -> None:
-        """Add `by` to a counter; raise KeyError if the name is not configured."""
-        self._arena.add_u64(self._offset_by_counter_name[name], by)
+    def count(self, name: str, amount: int) -> None:
+        """Add `amount` to a counter; raise KeyError if the name is not configured."""
+        self._arena.add_u64(self._offset_by_counter_name[name], amount)
 
     def values(self) -> dict[str, int]:
         """Return the current value of every counter, by name."""

@@ -6,11 +6,11 @@ from proxy.shm.arena cimport Arena
 
 cdef unsigned long long _MASK64
 
-cdef inline int _add_to_counter(Arena arena, size_t offset, int64_t n) except -1:
-    """Add `n` to one of this process's counters. The offset must be within the file."""
+cdef inline int _add_to_counter(Arena arena, size_t offset, int64_t amount) except -1:
+    """Add `amount` to one of this process's counters. The offset must be within the file."""
     if arena.base == NULL:
-        return arena.add_unshared_u64(offset, n)  # raises, because the file is closed
-    (<uint64_t *>(arena.base + offset))[0] += n
+        return arena.add_unshared_u64(offset, amount)  # raises, because the file is closed
+    (<uint64_t *>(arena.base + offset))[0] += amount
     return 0
 
 @cython.final
@@ -21,7 +21,7 @@ cdef class Counters:
     cdef Counters _overflow_counters
 
     cpdef int add(self, uint32_t counter, int64_t amount=*) except -1
-    @cython.locals(word="uint64_t")
+    @cython.locals(value="uint64_t")
     cpdef int64_t get(self, uint32_t counter) except? -1
     cpdef int set(self, uint32_t counter, int64_t value) except -1
     cdef Counters _overflow_counters_for(self, uint32_t counter)
@@ -39,7 +39,7 @@ cdef class ProcessTable:
     @cython.locals(offset="size_t")
     cpdef int record_heartbeat(self, uint32_t row, uint64_t now) except -1
     cpdef Counters counters(self, uint32_t row)
-    @cython.locals(offset="size_t", row="Py_ssize_t", summed="uint64_t", word="uint64_t")
+    @cython.locals(offset="size_t", row="Py_ssize_t", total="uint64_t", value="uint64_t")
     cpdef int64_t counter_total(self, uint32_t counter) except? -1
     cdef ProcessTable _overflow_table_for(self, uint32_t counter)
     cdef size_t _row_offset(self, uint32_t row) except 0

@@ -21,9 +21,9 @@ from proxy.shm.arena import Arena
 
 if not cython.compiled:
 
-    def _add_to_counter(arena: Arena, offset: int, n: int) -> None:
-        """Add `n` to the counter at `offset`, which only this process writes."""
-        arena.add_unshared_u64(offset, n)
+    def _add_to_counter(arena: Arena, offset: int, amount: int) -> None:
+        """Add `amount` to the counter at `offset`, which only this process writes."""
+        arena.add_unshared_u64(offset, amount)
 
 
 _MASK64 = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
@@ -86,8 +86,8 @@ class Counters:
         """Return this process's value of a counter."""
         if counter >= self.count:
             return self._overflow_counters_for(counter).get(counter - self.count)
-        word = self._arena.u64(self.offset + 8 * counter)
-        return word if word < 0x8000000000000000 else word - 0x10000000000000000
+        value = self._arena.u64(self.offset + 8 * counter)
+        return value if value < 0x8000000000000000 else value - 0x10000000000000000
 
     def set(self, counter: int, value: int) -> int:
         """Set a statistics counter to `value`. This is meant for gauges."""
@@ -144,13 +144,13 @@ class ProcessTable:
         it.
         """
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
-        slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
+        table = ProcessTable(arena, header.geometry[0], header.geometry[1])
         layout.raise_if_header_mismatch(
             arena,
-            slots.counter_arrays_offset + (slots.row_count + 1) * slots.counter_row_bytes
+            table.counter_arrays_offset + (table.row_count + 1) * table.counter_row_bytes
             != arena.size,
         )
-        return slots
+        return table
 
     def claim_row(
         self,
@@ -218,11 +218,11 @@ class ProcessTable:
 
     def pids(self) -> dict[int, int]:
         """Return the PID of each occupied row. Cheap enough to call every second."""
-        held = {
+        pid_by_row = {
             row: self.arena.u32(self._row_offset(row) + _PID_OFFSET)
             for row in range(self.row_count)
         }
-        return {row: pid for row, pid in held.items() if pid}
+        return {row: pid for row, pid in pid_by_row.items() if pid}
 
     def counters(self, row: int) -> Counters:
         """Return the statistics counters in a row of the process table.
@@ -230,9 +230,9 @@ class ProcessTable:
         Only the process that holds the row may change them.
         """
         self._row_offset(row)
-        further = None if self.overflow_table is None else self.overflow_table.counters(row)
+        overflow = None if self.overflow_table is None else self.overflow_table.counters(row)
         offset = self.counter_arrays_offset + (row + 1) * self.counter_row_bytes
-        return Counters(self.arena, offset, self.counter_count, further)
+        return Counters(self.arena, offset, self.counter_count, overflow)
 
     @property
     def column_count(self) -> int:
@@ -246,12 +246,12 @@ class ProcessTable:
         if counter >= self.counter_count:
             return self._overflow_table_for(counter).counter_total(counter - self.counter_count)
         offset = self.counter_arrays_offset + 8 * counter
-        summed = 0
+        total = 0
         for row in range(self.row_count):
-            word = self.arena.u64(offset + (row + 1) * self.counter_row_bytes)
-            summed += word
-        summed = (summed - self.arena.u64(offset)) & _MASK64
-        return summed if summed < 0x8000000000000000 else summed - 0x10000000000000000
+            value = self.arena.u64(offset + (row + 1) * self.counter_row_bytes)
+            total += value
+        total = (total - self.arena.u64(offset)) & _MASK64
+        return total if total < 0x8000000000000000 else total - 0x10000000000000000
 
     def counter_totals(self, count: int | None = None) -> list[int]:
         """Return the totals of the first `count` counters, or of all counters."""

@@ -44,14 +44,16 @@ cdef class ProfileTable:
     @cython.locals(stripe=size_t)
     cpdef _finish_interrupted_ops(self)
     cpdef bytes read_entry_key(self, uint32_t entry_index)
-    @cython.locals(found=list, entry_index=uint32_t, entry_offset=size_t, key=bytes, count=uint32_t)
+    @cython.locals(
+        counts=list, entry_index=uint32_t, entry_offset=size_t, key=bytes, count=uint32_t
+    )
     cpdef list counts_by_prefix(self, bytes prefix, uint64_t now)
     @cython.locals(offset=size_t)
     cpdef list list_members(self, bytes key)
     @cython.locals(offset=size_t)
     cpdef list list_dialog_hashes(self, bytes key)
     @cython.locals(
-        found=list, member=uint32_t, end=uint64_t, offset=size_t, owner=uint32_t, key=bytes,
+        members=list, member=uint32_t, end=uint64_t, offset=size_t, owner=uint32_t, key=bytes,
         dialog_id=bytes, dialog_hash=uint32_t,
     )
     cpdef tuple scan_members(self, uint32_t cursor, Py_ssize_t limit)
@@ -65,7 +67,7 @@ cdef class ProfileTable:
     @cython.locals(offset=size_t)
     cdef size_t _lock_stripe(self, uint32_t hash32) except 0
     @cython.locals(
-        op=uint32_t, entry_index=uint32_t, before=uint32_t, offset=size_t, owner=uint32_t,
+        op=uint32_t, entry_index=uint32_t, old_count=uint32_t, offset=size_t, owner=uint32_t,
         is_member=bint, count=uint32_t,
     )
     cdef int _repair_stripe(self, size_t stripe_offset) except -1
@@ -77,9 +79,9 @@ cdef class ProfileTable:
     cdef int _remove_member_locked(
         self, size_t stripe_offset, uint32_t entry_index, uint32_t member, uint64_t now
     ) except -1
-    @cython.locals(entry_index=int64_t, found=list, member=uint32_t, offset=size_t)
+    @cython.locals(entry_index=int64_t, offsets=list, member=uint32_t, offset=size_t)
     cdef list _member_offsets(self, bytes key)
-    @cython.locals(mask=uint32_t, first=uint32_t, before_wrap=uint32_t, hashes=bytes,
+    @cython.locals(mask=uint32_t, start_index=uint32_t, before_wrap=uint32_t, hashes=bytes,
                    p="const unsigned char *", step=uint32_t)
     cdef int64_t _find_profile_entry(self, bytes key, uint32_t hash32) except -2
     @cython.locals(offset=size_t)
@@ -88,13 +90,17 @@ cdef class ProfileTable:
     cdef int64_t _create_profile_entry(self, bytes key, uint32_t hash32) except -1
     @cython.locals(offset=size_t)
     cdef bint _release_entry_if_empty(self, uint32_t entry_index, uint64_t now) except -1
-    @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, offset=size_t)
+    @cython.locals(
+        mask=uint32_t, step=uint32_t, member=uint32_t, start_index=uint64_t, offset=size_t
+    )
     cdef int64_t _claim_member_slot(self, uint32_t entry_index, bytes dialog_id) except -1
-    @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, offset=size_t)
+    @cython.locals(
+        mask=uint32_t, step=uint32_t, member=uint32_t, start_index=uint64_t, offset=size_t
+    )
     cdef int64_t _find_member(self, uint32_t entry_index, bytes dialog_id) except -2
     @cython.locals(total=uint32_t, offset=size_t)
     cdef uint32_t _sum_peer_dialog_counts(self, size_t entry_offset, uint64_t now) except? 0
-    @cython.locals(free=size_t, offset=size_t)
+    @cython.locals(free_offset=size_t, offset=size_t)
     cdef size_t _find_peer_slot(self, size_t entry_offset, uint32_t node, uint64_t now) except? 0
     @cython.locals(length=Py_ssize_t)
     cdef bytes _read_profile_key(self, size_t entry_offset)

@@ -252,7 +252,7 @@ class ProfileTable:
 
         Each item is (key, number of dialogs on this node, number on peer nodes).
         """
-        found: list[tuple[bytes, int, int]] = []
+        counts: list[tuple[bytes, int, int]] = []
         for entry_index in range(self.profile_entry_capacity):
             if self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index) == 0:
                 continue
@@ -260,8 +260,8 @@ class ProfileTable:
             key = self._read_profile_key(entry_offset)
             if key and key.startswith(prefix):
                 count = self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET)
-                found.append((key, count, self._sum_peer_dialog_counts(entry_offset, now)))
-        return found
+                counts.append((key, count, self._sum_peer_dialog_counts(entry_offset, now)))
+        return counts
 
     def list_members(self, key: bytes) -> list[bytes]:
         """Return the IDs of this node's dialogs that have the profile name and value `key`."""
@@ -288,21 +288,21 @@ class ProfileTable:
         empty for a slot that is being assigned. The number of slots examined per call is limited,
         so a sparse table yields fewer than `limit` items.
         """
-        found: list[tuple[int, bytes, bytes, int, int]] = []
+        members: list[tuple[int, bytes, bytes, int, int]] = []
         member = cursor
         end = min(cursor + limit * _MAX_SLOTS_SCANNED_PER_RESULT, self.member_slot_count)
-        while member < end and len(found) < limit:
+        while member < end and len(members) < limit:
             offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
             owner = self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET)
             if owner & _MEMBER_SLOT_RESERVED_BIT:
-                found.append((member, b"", b"", 0, 0))
+                members.append((member, b"", b"", 0, 0))
             elif 0 < owner <= self.profile_entry_capacity:
                 key = self._read_profile_key(
                     self.profile_entries_offset + (owner - 1) * _PROFILE_ENTRY_BYTES
                 )
                 dialog_id = self.arena.copy(offset + _DIALOG_ID_OFFSET, 16)
                 dialog_hash = self.arena.u32(offset + _DIALOG_HASH_OFFSET)
-                found.append(
+                members.append(
                     (
                         member,
                         key,
@@ -312,7 +312,7 @@ class ProfileTable:
                     )
                 )
             member += 1
-        return found, member if member < self.member_slot_count else 0
+        return members, member if member < self.member_slot_count else 0
 
     def free_empty_entries(self, cursor: int, limit: int, now: int) -> int:
         """Free the entries of dialog profile values that no longer have any dialog.
@@ -413,7 +413,7 @@ class ProfileTable:
         if op == 0:
             return 0
         entry_index = self.arena.u32(stripe_offset + _PENDING_OP_ENTRY_OFFSET)
-        before = self.arena.u32(stripe_offset + _PENDING_OP_OLD_COUNT_OFFSET)
+        old_count = self.arena.u32(stripe_offset + _PENDING_OP_OLD_COUNT_OFFSET)
         offset = (
             self.member_slots_offset
             + self.arena.u32(stripe_offset + _PENDING_OP_MEMBER_SLOT_OFFSET) * _MEMBER_SLOT_BYTES
@@ -423,9 +423,9 @@ class ProfileTable:
         if op == _OP_ADD_DIALOG:
             if owner == _MEMBER_SLOT_RESERVED_BIT | (entry_index + 1):
                 self.arena.put_u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET, 0)
-            count = before + is_member
+            count = old_count + is_member
         else:
-            count = before - (not is_member)
+            count = old_count - (not is_member)
         self.arena.put_u32(
             self.profile_entries_offset + entry_index * _PROFILE_ENTRY_BYTES + _DIALOG_COUNT_OFFSET,
             count,
@@ -467,26 +467,26 @@ class ProfileTable:
     def _member_offsets(self, key: bytes) -> list[int]:
         """Return the offsets of the slots that hold the dialogs of one profile value (`key`)."""
         entry_index = self._find_profile_entry(key, self.hash_profile_key(key))
-        found: list[int] = []
+        offsets: list[int] = []
         if entry_index < 0:
-            return found
+            return offsets
         for member in range(self.member_slot_count):
             offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
             if self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET) == entry_index + 1:
-                found.append(offset)
-        return found
+                offsets.append(offset)
+        return offsets
 
     def _find_profile_entry(self, key: bytes, hash32: int) -> int:
         """Return the index of the table entry for the profile name and value `key`, or -1 if
         absent.
         """
         mask = self.profile_entry_capacity - 1
-        first = hash32 & mask
-        if self._entry_has_key(first, key, hash32):
-            return first
+        start_index = hash32 & mask
+        if self._entry_has_key(start_index, key, hash32):
+            return start_index
         # Freed entries leave no tombstones, so an absent key needs all probes. Copy them at once.
-        before_wrap = min(_MAX_ENTRY_HASH_PROBES, self.profile_entry_capacity - first)
-        hashes = self.arena.copy(_ENTRY_HASH_INDEX_OFFSET + 4 * first, 4 * before_wrap)
+        before_wrap = min(_MAX_ENTRY_HASH_PROBES, self.profile_entry_capacity - start_index)
+        hashes = self.arena.copy(_ENTRY_HASH_INDEX_OFFSET + 4 * start_index, 4 * before_wrap)
         if before_wrap < _MAX_ENTRY_HASH_PROBES:
             hashes += self.arena.copy(
                 _ENTRY_HASH_INDEX_OFFSET, 4 * (_MAX_ENTRY_HASH_PROBES - before_wrap)
@@ -494,9 +494,9 @@ class ProfileTable:
         p = hashes
         for step in range(_MAX_ENTRY_HASH_PROBES):
             if get_u32(p, 4 * step) == hash32 and self._entry_has_key(
-                first + step & mask, key, hash32
+                start_index + step & mask, key, hash32
             ):
-                return first + step & mask
+                return start_index + step & mask
         return NO_PROFILE_ENTRY
 
     def _entry_has_key(self, entry_index: int, key: bytes, hash32: int) -> bool:
@@ -558,9 +558,9 @@ class ProfileTable:
         if len(dialog_id) != 16:
             raise ShmError("the id of a dialog has 16 bytes")
         mask = self.member_slot_count - 1
-        first = hash64(dialog_id, self.seed ^ entry_index)
+        start_index = hash64(dialog_id, self.seed ^ entry_index)
         for step in range(_MAX_MEMBER_SLOT_PROBES):
-            member = (first + step) & mask
+            member = (start_index + step) & mask
             offset = (
                 self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_ENTRY_NUMBER_OFFSET
             )
@@ -574,9 +574,9 @@ class ProfileTable:
     def _find_member(self, entry_index: int, dialog_id: bytes) -> int:
         """Return the slot that records a dialog's membership in a profile value; -1 if none."""
         mask = self.member_slot_count - 1
-        first = hash64(dialog_id, self.seed ^ entry_index)
+        start_index = hash64(dialog_id, self.seed ^ entry_index)
         for step in range(_MAX_MEMBER_SLOT_PROBES):
-            member = (first + step) & mask
+            member = (start_index + step) & mask
             offset = self.member_slots_offset + member * _MEMBER_SLOT_BYTES
             if self.arena.u32(
                 offset + _MEMBER_ENTRY_NUMBER_OFFSET
@@ -603,7 +603,7 @@ class ProfileTable:
 
         Return 0 if all seven slots hold unexpired counts of other nodes.
         """
-        free = 0
+        free_offset = 0
         for offset in range(
             entry_offset + _PEER_DIALOG_COUNTS_OFFSET,
             entry_offset + _PROFILE_ENTRY_BYTES,
@@ -612,8 +612,8 @@ class ProfileTable:
             if self.arena.u32(offset) == node:
                 return offset
             if self.arena.u32(offset + 12) <= now:
-                free = offset
-        return free
+                free_offset = offset
+        return free_offset
 
     def _read_profile_key(self, entry_offset: int) -> bytes:
         length = self.arena.u32(entry_offset + _PROFILE_KEY_LENGTH_OFFSET)

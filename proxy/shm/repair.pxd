@@ -14,25 +14,31 @@ cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_CLASS, _LOCK_BUSY, _LOCK_OWNER_DIED
 
 @cython.locals(slabs=SlabAllocator, arena=Arena, page="size_t", offset="size_t", end="size_t",
                size="size_t",
-               size_class="int", found="Py_ssize_t", seen="Py_ssize_t",
-               visited="size_t")
+               size_class="int", reclaimed="Py_ssize_t", slots_checked="Py_ssize_t",
+               pages_checked="size_t")
 cpdef Py_ssize_t reclaim_leaked_slots(
     SharedHashTable table, Py_ssize_t max_scanned_slots=*
 ) except -1
-@cython.locals(stripe="uint32_t", offset="size_t", got="int", size_class="int", free_list="int")
+@cython.locals(
+    stripe="uint32_t", offset="size_t", lock_result="int", size_class="int", free_list="int"
+)
 cpdef int recover_abandoned_locks(SharedHashTable table) except -1
 @cython.locals(hash32="uint32_t", stripe="uint32_t", stripe_at="size_t")
 cdef bint _free_if_leaked(SharedHashTable table, size_t offset) except -1
 @cython.locals(slot_offset="size_t", steps="uint32_t")
 cdef bint _is_in_hash_chain(SharedHashTable table, size_t offset, uint32_t hash32) except -1
-@cython.locals(arena=Arena, stripe="uint32_t", stripe_offset="size_t", bucket="uint32_t",
-               records="uint64_t", units="uint64_t", all_records="uint64_t", all_units="uint64_t")
+@cython.locals(
+    arena=Arena, stripe="uint32_t", stripe_offset="size_t", bucket="uint32_t", records="uint64_t",
+    gauge_sum="uint64_t", all_records="uint64_t", all_units="uint64_t",
+)
 cdef tuple _check_stripes(
     SharedHashTable table, bytearray slot_marks, list errors, bint take_locks, bint verify_counts
 )
 @cython.locals(hash32="uint32_t")
 cdef bint _is_slot_accounted_for(SharedHashTable table, size_t offset) except -1
-@cython.locals(arena=Arena, offset="size_t", records="uint64_t", units="uint64_t", steps="uint32_t")
+@cython.locals(
+    arena=Arena, offset="size_t", records="uint64_t", gauge_sum="uint64_t", steps="uint32_t"
+)
 cdef tuple _check_hash_chain(SharedHashTable table, uint32_t bucket, bytearray slot_marks,
     list errors)
 @cython.locals(arena=Arena, slabs=SlabAllocator, size_class="int", free_list="int", offset="size_t",

@@ -42,11 +42,11 @@ def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) 
     slabs = table.slabs
     arena = table.arena
     page = table.leaked_slot_scan_cursor
-    found = 0
-    seen = 0
-    visited = 0
-    while seen < max_scanned_slots and visited < slabs.page_count:
-        visited += 1
+    reclaimed = 0
+    slots_checked = 0
+    pages_checked = 0
+    while slots_checked < max_scanned_slots and pages_checked < slabs.page_count:
+        pages_checked += 1
         size_class = slabs.page_size_class(page)
         if size_class >= 0:
             size = slabs.class_slot_size(size_class)
@@ -56,17 +56,17 @@ def reclaim_leaked_slots(table: SharedHashTable, max_scanned_slots: int = 1000) 
                 if arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE and _free_if_leaked(
                     table, offset
                 ):
-                    found += 1
-                seen += 1
+                    reclaimed += 1
+                slots_checked += 1
                 offset += size
         page += 1
         if page == slabs.page_count:
             page = 0
             table.recount_records()
     table.leaked_slot_scan_cursor = page
-    if found:
-        arena.add_u64(_RECOVERED_SLOT_COUNT_OFFSET, found)
-    return found
+    if reclaimed:
+        arena.add_u64(_RECOVERED_SLOT_COUNT_OFFSET, reclaimed)
+    return reclaimed
 
 
 def recover_abandoned_locks(table: SharedHashTable) -> int:
@@ -78,11 +78,11 @@ def recover_abandoned_locks(table: SharedHashTable) -> int:
                 recovered += 1
     for stripe in range(table.lock_stripe_mask + 1):
         offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
-        got = table.arena.try_lock(offset)
-        if got == _LOCK_BUSY:
+        lock_result = table.arena.try_lock(offset)
+        if lock_result == _LOCK_BUSY:
             continue
         try:
-            if got == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_OWNER_DIED:
                 table.recover_stripe(stripe)
                 recovered += 1
         finally:
@@ -172,14 +172,14 @@ def _build_report(
 ) -> TableCheckReport:
     slot_marks = bytearray((table.arena.size >> 5) + 1)
     errors: list[str] = []
-    records, units = _check_stripes(table, slot_marks, errors, take_locks, verify_counts)
+    records, gauge_sum = _check_stripes(table, slot_marks, errors, take_locks, verify_counts)
     # After a crash of all processes, lists and counts may be one step behind until the next attach.
     free = _check_free_lists(table, slot_marks, errors if verify_counts else [], take_locks)
     slots, leaked = _count_leaked_slots(table, slot_marks, take_locks)
     return TableCheckReport(
         kind=table.arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0").decode(),
         records=records,
-        gauge_total=units,
+        gauge_total=gauge_sum,
         free_slots=free,
         leaked_slots=leaked,
         total_slots=slots,
@@ -205,21 +205,21 @@ def _check_stripes(
             table.lock_stripe(stripe)
         try:
             records = 0
-            units = 0
+            gauge_sum = 0
             for bucket in range(stripe, table.bucket_mask + 1, table.lock_stripe_mask + 1):
                 in_chain = _check_hash_chain(table, bucket, slot_marks, errors)
                 records += in_chain[0]
-                units += in_chain[1]
+                gauge_sum += in_chain[1]
             if verify_counts and (
                 table.arena.u32(stripe_offset + _STRIPE_RECORD_COUNT_OFFSET) != records
-                or table.arena.u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET) != units
+                or table.arena.u64(stripe_offset + _STRIPE_GAUGE_SUM_OFFSET) != gauge_sum
             ):
                 errors.append(f"stripe {stripe} has a wrong record count")
         finally:
             if take_locks:
                 table.arena.unlock(stripe_offset)
         all_records += records
-        all_units += units
+        all_units += gauge_sum
     return all_records, all_units
 
 
@@ -227,7 +227,7 @@ def _check_hash_chain(
     table: SharedHashTable, bucket: int, slot_marks: bytearray, errors: list[str]
 ) -> tuple[int, int]:
     records = 0
-    units = 0
+    gauge_sum = 0
     steps = 0
     keys = set()
     offset = table.slabs.follow_link(table.bucket_head_offset(bucket))
@@ -247,9 +247,9 @@ def _check_hash_chain(
             errors.append(f"bucket {bucket}: two records have the key {key!r}")
         keys.add(key)
         records += 1
-        units += table.arena.u32(offset + _SLOT_GAUGE_OFFSET)
+        gauge_sum += table.arena.u32(offset + _SLOT_GAUGE_OFFSET)
         offset = table.slabs.follow_link(offset + _SLOT_NEXT_OFFSET)
-    return records, units
+    return records, gauge_sum
 
 
 def _check_free_lists(

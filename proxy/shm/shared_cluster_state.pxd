@@ -21,17 +21,17 @@ cdef class SharedClusterState:
     cpdef bint is_responsible_for(self, bytes tag, uint64_t owner) except *
     cpdef bint has_sharing_tag(self, bytes tag) except *
     cpdef uint64_t sharing_tag_epoch(self, bytes tag) except? 0
-    @cython.locals(word="uint64_t")
+    @cython.locals(state="uint64_t")
     cpdef int set_sharing_tag_state(self, bytes tag, uint64_t epoch, bint active) except -1
     cpdef uint64_t sharing_tag_change_count(self) except? 0
-    @cython.locals(me="uint64_t", grace_s="uint64_t")
+    @cython.locals(local_node="uint64_t", grace_s="uint64_t")
     cpdef tuple expiry_cutoffs(self, bytes tag=*)
     cpdef uint64_t fully_replicated_version(self) except? 0
     cpdef int set_expiry_cutoffs(
         self, uint64_t tombstone_cutoff, uint64_t replicated_version, uint64_t grace_s
     ) except -1
     cpdef bint is_synced(self, uint64_t cluster) except *
-    @cython.locals(word="uint64_t")
+    @cython.locals(state="uint64_t")
     cpdef int set_synced(self, uint64_t cluster, bint synced) except -1
     cpdef uint64_t clusterer_start_epoch(self) except? 0
     cpdef int set_clusterer_start_epoch(self, uint64_t epoch) except -1

@@ -95,9 +95,9 @@ class SharedClusterState:
         """
         arena = layout.allocate_shared_file(path, _FILE_BYTES)
         layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (_MAX_SHARING_TAGS, _MAX_CLUSTERS))
-        page = SharedClusterState(arena, node, tags, clusters)
-        page.set_expiry_cutoffs(0, 0, grace_s)
-        return page
+        state = SharedClusterState(arena, node, tags, clusters)
+        state.set_expiry_cutoffs(0, 0, grace_s)
+        return state
 
     @staticmethod
     def from_arena(
@@ -150,10 +150,10 @@ class SharedClusterState:
         offset = self.offset_by_sharing_tag.get(tag)
         if offset is None or epoch > _SHARING_TAG_EPOCH_MASK:
             raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
-        word = epoch
+        state = epoch
         if active:
-            word |= _SHARING_TAG_ACTIVE_BIT
-        self.arena.put_u64(offset, word)
+            state |= _SHARING_TAG_ACTIVE_BIT
+        self.arena.put_u64(offset, state)
         self.arena.add_u64(_SHARING_TAG_CHANGE_COUNT_OFFSET, 1)
 
     def sharing_tag_change_count(self) -> int:
@@ -173,15 +173,15 @@ class SharedClusterState:
         the active node the grace period is 0, so all records expire on time. On a backup node the
         node ID is 0, so all records get the grace period.
         """
-        me = self.node
+        local_node = self.node
         grace_s = self.arena.u64(_EXPIRY_GRACE_SECONDS_OFFSET)
         offset = self.offset_by_sharing_tag.get(tag)
         if offset is not None:
             if self.arena.u64(offset) & _SHARING_TAG_ACTIVE_BIT != 0:
                 grace_s = 0
             else:
-                me = 0
-        return me, grace_s, self.arena.u64(_TOMBSTONE_CUTOFF_OFFSET)
+                local_node = 0
+        return local_node, grace_s, self.arena.u64(_TOMBSTONE_CUTOFF_OFFSET)
 
     def fully_replicated_version(self) -> int:
         """Return the record version below which every change has reached all cluster nodes.
@@ -215,10 +215,10 @@ class SharedClusterState:
         offset = self.cluster_offsets.get(cluster)
         if offset is None:
             raise ShmError(f"there is no cluster {cluster}")
-        word = cluster
+        state = cluster
         if synced:
-            word |= _CLUSTER_SYNCED_BIT
-        self.arena.put_u64(offset, word)
+            state |= _CLUSTER_SYNCED_BIT
+        self.arena.put_u64(offset, state)
 
     def peer_sync_state(self) -> int:
         """Return whether this node may be missing a peer's dialog updates, as a `PEERS_*` constant.

@@ -40,26 +40,26 @@ class SharedRowLists:
         self.max_list_bytes = max_list_bytes
 
     @staticmethod
-    def create(path: str | None, lists: int, max_list_bytes: int) -> SharedRowLists:
-        """Create the shared memory file for `lists` database table copies of up to `max_list_bytes`
-        each.
+    def create(path: str | None, list_count: int, max_list_bytes: int) -> SharedRowLists:
+        """Create the shared memory file for `list_count` database table copies of up to
+        `max_list_bytes` each.
         """
         max_list_bytes = (max_list_bytes + 63) & ~63
-        size = _ROW_LISTS_OFFSET + lists * (
+        size = _ROW_LISTS_OFFSET + list_count * (
             layout.CACHE_LINE_BYTES + 2 * (_BUFFER_HEADER_BYTES + max_list_bytes)
         )
         arena = layout.allocate_shared_file(path, size)
-        page = SharedRowLists(arena, lists, max_list_bytes)
-        page._init_locks()
-        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (lists, max_list_bytes))
-        return page
+        row_lists = SharedRowLists(arena, list_count, max_list_bytes)
+        row_lists._init_locks()
+        layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (list_count, max_list_bytes))
+        return row_lists
 
     @staticmethod
     def open_and_recover(path: str) -> SharedRowLists:
         """Open an existing file exclusively and reinitialise its locks."""
-        page = SharedRowLists.from_arena(Arena.open_exclusive(path))
-        page._init_locks()
-        return page
+        row_lists = SharedRowLists.from_arena(Arena.open_exclusive(path))
+        row_lists._init_locks()
+        return row_lists
 
     @staticmethod
     def from_arena(arena: Arena) -> SharedRowLists:
@@ -67,9 +67,11 @@ class SharedRowLists:
         modifying them.
         """
         geometry = layout.read_header(arena, FILE_KIND, FILE_LAYOUT).geometry
-        page = SharedRowLists(arena, geometry[0], geometry[1])
-        layout.raise_if_header_mismatch(arena, page._list_offset(page.list_count) != arena.size)
-        return page
+        row_lists = SharedRowLists(arena, geometry[0], geometry[1])
+        layout.raise_if_header_mismatch(
+            arena, row_lists._list_offset(row_lists.list_count) != arena.size
+        )
+        return row_lists
 
     def generation(self, list_index: int) -> int:
         """Return the version number of the shared copy of a database table.
@@ -97,10 +99,10 @@ class SharedRowLists:
             self.arena.mark_consistent(offset)  # no repair needed: the generation is stored last
         try:
             generation = self.arena.u32(offset + _LIST_GENERATION_OFFSET) % 0xFFFF_FFFE + 1
-            half = self._buffer_offset(offset, generation)
-            self.arena.put_u32(half, len(data))
-            self.arena.put(half + _BUFFER_HEADER_BYTES, data)
-            self.arena.put_u64(half + 8, hash64(data, generation))
+            buffer_offset = self._buffer_offset(offset, generation)
+            self.arena.put_u32(buffer_offset, len(data))
+            self.arena.put(buffer_offset + _BUFFER_HEADER_BYTES, data)
+            self.arena.put_u64(buffer_offset + 8, hash64(data, generation))
             self.arena.put_u32(offset + _LIST_GENERATION_OFFSET, generation)  # commit point
         finally:
             self.arena.unlock(offset)
@@ -110,8 +112,8 @@ class SharedRowLists:
 
         Return None if the copy is being replaced or is corrupt.
         """
-        found = self.read_encoded_rows(list_index)
-        return None if found is None else (found[0], list(unpack_rows(found[1])))
+        encoded = self.read_encoded_rows(list_index)
+        return None if encoded is None else (encoded[0], list(unpack_rows(encoded[1])))
 
     def read_encoded_rows(self, list_index: int) -> tuple[int, bytes] | None:
         """Return the version and the rows of a shared database table copy, without decoding them.
@@ -122,13 +124,13 @@ class SharedRowLists:
         generation = self.arena.u32(offset + _LIST_GENERATION_OFFSET)
         if generation == 0:
             return 0, pack_rows([])
-        half = self._buffer_offset(offset, generation)
-        length = self.arena.u32(half)
+        buffer_offset = self._buffer_offset(offset, generation)
+        length = self.arena.u32(buffer_offset)
         if length > self.max_list_bytes:
             return None
-        data = self.arena.copy(half + _BUFFER_HEADER_BYTES, length)
-        whole = hash64(data, generation) == self.arena.u64(half + 8)
-        if not whole or self.arena.u32(offset + _LIST_GENERATION_OFFSET) != generation:
+        data = self.arena.copy(buffer_offset + _BUFFER_HEADER_BYTES, length)
+        is_intact = hash64(data, generation) == self.arena.u64(buffer_offset + 8)
+        if not is_intact or self.arena.u32(offset + _LIST_GENERATION_OFFSET) != generation:
             return None
         return generation, data
 
@@ -137,8 +139,8 @@ class SharedRowLists:
         self.arena.close()
 
     def _init_locks(self) -> None:
-        for number in range(self.list_count):
-            self.arena.init_lock(self._list_offset(number))
+        for list_index in range(self.list_count):
+            self.arena.init_lock(self._list_offset(list_index))
 
     def _list_offset(self, list_index: int) -> int:
         if not 0 <= list_index <= self.list_count:
@@ -173,14 +175,14 @@ def pack_row_chunk(rows: Iterable[Row]) -> bytes:
 
 def unpack_rows(data: bytes) -> Iterator[list[bytes | None]]:
     """Yield the rows from data that `pack_rows` encoded."""
-    words = memoryview(data)
+    view = memoryview(data)
     offset = 4
-    for _ in range(int.from_bytes(words[:4], "little")):
-        fields = int.from_bytes(words[offset : offset + 4], "little")
+    for _ in range(int.from_bytes(view[:4], "little")):
+        fields = int.from_bytes(view[offset : offset + 4], "little")
         offset += 4
         row: list[bytes | None] = []
         for _ in range(fields):
-            length = int.from_bytes(words[offset : offset + 4], "little")
+            length = int.from_bytes(view[offset : offset + 4], "little")
             offset += 4
             if length == NULL_FIELD_LENGTH:
                 row.append(None)

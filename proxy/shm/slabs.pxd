@@ -13,7 +13,7 @@ cdef size_t _PAGE_BYTES, _CACHE_LINE_BYTES, _LOCK_BYTES, _MAX_SLOT_SIZE_IN_32_BY
 cdef size_t _FREE_LIST_LOCKED_SENTINEL
 
 
-@cython.locals(check="uint32_t")
+@cython.locals(checksum="uint32_t")
 cdef uint32_t _encode_page_table_entry(uint32_t size_class, uint32_t free_list)
 
 
@@ -35,31 +35,37 @@ cdef class SlabAllocator:
     cpdef size_t slot_size(self, size_t position) except? 0
     @cython.locals(offset="size_t")
     cpdef size_t follow_link(self, size_t link_offset) except? 1
-    @cython.locals(units="size_t", size_class="int", how="int", offset="size_t")
+    @cython.locals(size_units="size_t", size_class="int", alloc_flags="int", offset="size_t")
     cpdef size_t allocate_slot(self, size_t size, uint32_t hash32,
         size_t replaced_slot_size) except 0
-    @cython.locals(own="int", index="int", busy="bint", grow="int", offset="size_t")
+    @cython.locals(
+        home_list="int", index="int", is_busy="bint", add_page_flag="int", offset="size_t"
+    )
     cdef size_t _allocate_from_class(self, int size_class, uint32_t hash32,
         int alloc_flags) except? 0
-    @cython.locals(lock_at="size_t", got="int", offset="size_t")
+    @cython.locals(lock_at="size_t", lock_result="int", offset="size_t")
     cdef size_t _allocate_from_list(
         self, int size_class, int free_list, uint32_t hash32, int alloc_flags
     ) except? 1
     @cython.locals(head_at="size_t", offset="size_t")
     cdef size_t _pop_free_slot(self, int size_class, int free_list, uint32_t hash32,
         int alloc_flags) except? 1
-    @cython.locals(page="size_t", size="size_t", slots="size_t", first="size_t", index="size_t",
-                   offset="size_t", head_at="size_t", next_link="uint32_t", generation="uint32_t")
+    @cython.locals(
+        page="size_t", size="size_t", slots="size_t", first_slot="size_t", index="size_t",
+        offset="size_t", head_at="size_t", next_link="uint32_t", generation="uint32_t",
+    )
     cdef bint _add_page_to_free_list(self, int size_class, int free_list) except -1
     @cython.locals(size_class="int", free_list="int", page="size_t")
     cpdef int release_empty_pages(self) except -1
-    @cython.locals(entry="uint32_t", lock_at="size_t", released="int", got="int", page="size_t")
+    @cython.locals(
+        entry="uint32_t", lock_at="size_t", released="int", lock_result="int", page="size_t"
+    )
     cdef int _release_empty_pages_of_free_list(self, int size_class, int free_list) except -1
-    @cython.locals(size="size_t", first="size_t", offset="size_t", generation="uint32_t",
-                   used="uint32_t")
+    @cython.locals(size="size_t", first_slot="size_t", offset="size_t", generation="uint32_t",
+                   slot_generation="uint32_t")
     cpdef bint release_page_if_empty(self, size_t page) except -1
     @cython.locals(page="size_t", lock_at="size_t", entry="uint32_t", size_class="int",
-                   free_list="int", got="int", tries="int")
+                   free_list="int", lock_result="int", attempts="int")
     cpdef bint free_slot(self, size_t offset) except -1
     cdef int _recover_free_list(self, int size_class, int free_list) except -1
     @cython.locals(entry="uint32_t", page="size_t", offset="size_t", end="size_t", size="size_t",
@@ -67,5 +73,5 @@ cdef class SlabAllocator:
     cpdef int rebuild_free_list(self, int size_class, int free_list) except -1
     cpdef size_t free_list_lock_offset(self, int size_class, int free_list)
     cpdef int lock_free_list(self, int size_class, int free_list) except -1
-    @cython.locals(lock_at="size_t", got="int")
+    @cython.locals(lock_at="size_t", lock_result="int")
     cpdef bint recover_abandoned_free_list(self, int size_class, int free_list) except -1

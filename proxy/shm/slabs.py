@@ -83,8 +83,8 @@ _SIZE_CLASS_BY_SLOT_SIZE = bytes(
 
 def _encode_page_table_entry(size_class: int, free_list: int) -> int:
     """Encode the page table entry that assigns a memory page to a slot size and a free list."""
-    check = (0xA5 ^ (size_class + 1) ^ free_list) & 0xFF
-    return 0x5A000000 | check << 16 | free_list << 8 | (size_class + 1)
+    checksum = (0xA5 ^ (size_class + 1) ^ free_list) & 0xFF
+    return 0x5A000000 | checksum << 16 | free_list << 8 | (size_class + 1)
 
 
 class SlabAllocator:
@@ -154,47 +154,50 @@ class SlabAllocator:
         `replaced_slot_size` is the size of the old record's slot; otherwise it is 0. The last free
         slot of a free list is reserved for replacing a slot of the same size.
         """
-        units = (size + 31) >> 5
-        if units > _MAX_SLOT_SIZE_IN_32_BYTE_UNITS:
+        size_units = (size + 31) >> 5
+        if size_units > _MAX_SLOT_SIZE_IN_32_BYTE_UNITS:
             raise ShmError(f"{self.arena.path}: a record of {size} bytes exceeds {_PAGE_BYTES}")
-        size_class = self.size_class_by_slot_size[units]
+        size_class = self.size_class_by_slot_size[size_units]
         while size_class < _SIZE_CLASS_COUNT:  # fall back to larger slots
-            how = (
+            alloc_flags = (
                 _ALLOC_MAY_TAKE_LAST_SLOT
                 if replaced_slot_size == self.class_slot_size(size_class)
                 else 0
             )
-            offset = self._allocate_from_class(size_class, hash32, how)
+            offset = self._allocate_from_class(size_class, hash32, alloc_flags)
             if offset != 0:
                 return offset
             size_class += 1
         raise TableFull(f"{self.arena.path} has no room for a record of {size} bytes")
 
     def _allocate_from_class(self, size_class: int, hash32: int, alloc_flags: int) -> int:
-        own = hash32 & (_FREE_LISTS_PER_CLASS - 1)
+        home_list = hash32 & (_FREE_LISTS_PER_CLASS - 1)
         if self.writer_number >= 0:
-            own = self.writer_number & (_FREE_LISTS_PER_CLASS - 1)
-        busy = False
+            home_list = self.writer_number & (_FREE_LISTS_PER_CLASS - 1)
+        is_busy = False
         # While pages are plentiful, grow each list separately, so that a stalled process blocks
         # only one.
-        grow = (
+        add_page_flag = (
             _ALLOC_MAY_ADD_PAGE
             if 2 * self.arena.u32(self.free_page_hint_offset) < self.page_count
             else 0
         )
         for index in range(_FREE_LISTS_PER_CLASS):
             offset = self._allocate_from_list(
-                size_class, (own + index) & (_FREE_LISTS_PER_CLASS - 1), hash32, alloc_flags | grow
+                size_class,
+                (home_list + index) & (_FREE_LISTS_PER_CLASS - 1),
+                hash32,
+                alloc_flags | add_page_flag,
             )
             if offset == _FREE_LIST_LOCKED_SENTINEL:
-                busy = True
+                is_busy = True
             elif offset != 0:
                 return offset
-            grow = 0
+            add_page_flag = 0
         offset = self._allocate_from_list(
-            size_class, own, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK | _ALLOC_MAY_ADD_PAGE
+            size_class, home_list, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK | _ALLOC_MAY_ADD_PAGE
         )
-        if offset == 0 and busy:
+        if offset == 0 and is_busy:
             for index in range(_FREE_LISTS_PER_CLASS):
                 offset = self._allocate_from_list(
                     size_class, index, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK
@@ -213,13 +216,13 @@ class SlabAllocator:
         """
         lock_at = self.free_list_lock_offset(size_class, free_list)
         if alloc_flags & _ALLOC_WAIT_FOR_LOCK == 0:
-            got = self.arena.try_lock(lock_at)
-            if got == _LOCK_BUSY:
+            lock_result = self.arena.try_lock(lock_at)
+            if lock_result == _LOCK_BUSY:
                 return _FREE_LIST_LOCKED_SENTINEL
         else:
-            got = _LOCK_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_ACQUIRED
+            lock_result = _LOCK_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_ACQUIRED
         try:
-            if got == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             offset = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
             while (
@@ -275,16 +278,16 @@ class SlabAllocator:
         self.arena.put_u32(self.free_page_hint_offset, page + 1)
         size = self.class_slot_size(size_class)
         slots = _PAGE_BYTES // size
-        first = self.pages_offset + page * _PAGE_BYTES
+        first_slot = self.pages_offset + page * _PAGE_BYTES
         head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
         generation = self.arena.u32(self.initial_slot_generation_offset)
         for index in range(slots):
-            offset = first + index * size
+            offset = first_slot + index * size
             next_link = (offset + size) >> 5 if index < slots - 1 else self.arena.u32(head_at)
             self.arena.put_u32(offset + _SLOT_NEXT_OFFSET, next_link)
             if generation != 0:
                 self.arena.put_u32(offset + _SLOT_GENERATION_OFFSET, generation)
-        self.arena.put_u32(head_at, first >> 5)
+        self.arena.put_u32(head_at, first_slot >> 5)
         return True
 
     def release_empty_pages(self) -> int:
@@ -310,11 +313,11 @@ class SlabAllocator:
         entry = _encode_page_table_entry(size_class, free_list)
         lock_at = self.free_list_lock_offset(size_class, free_list)
         released = 0
-        got = self.arena.try_lock(lock_at)
-        if got == _LOCK_BUSY:
+        lock_result = self.arena.try_lock(lock_at)
+        if lock_result == _LOCK_BUSY:
             return 0
         try:
-            if got == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             for page in range(self.page_count):
                 if self.arena.u32(
@@ -335,18 +338,18 @@ class SlabAllocator:
         slot states and the page is intact.
         """
         size = self.class_slot_size(self.page_size_class(page))
-        first = self.pages_offset + page * _PAGE_BYTES
+        first_slot = self.pages_offset + page * _PAGE_BYTES
         generation = self.arena.u32(self.initial_slot_generation_offset)
-        offset = first
-        while offset + size <= first + _PAGE_BYTES:
+        offset = first_slot
+        while offset + size <= first_slot + _PAGE_BYTES:
             if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
                 return False
-            used = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
-            if used > generation:  # stamps must not repeat after the page is reused
-                generation = used
+            slot_generation = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
+            if slot_generation > generation:  # stamps must not repeat after the page is reused
+                generation = slot_generation
             offset += size
         self.arena.put_u32(self.initial_slot_generation_offset, generation)
-        self.arena.zero(first, _PAGE_BYTES)
+        self.arena.zero(first_slot, _PAGE_BYTES)
         self.arena.put_u32(self.page_table_offset + 4 * page, 0)
         if page < self.arena.u32(self.free_page_hint_offset):
             self.arena.put_u32(self.free_page_hint_offset, page)
@@ -363,15 +366,15 @@ class SlabAllocator:
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
         lock_at = self.free_list_lock_offset(size_class, free_list)
-        got = self.arena.try_lock(lock_at)
-        tries = 0
-        while got == _LOCK_BUSY:
-            if tries == _MAX_FREE_LIST_LOCK_ATTEMPTS:
+        lock_result = self.arena.try_lock(lock_at)
+        attempts = 0
+        while lock_result == _LOCK_BUSY:
+            if attempts == _MAX_FREE_LIST_LOCK_ATTEMPTS:
                 return False
-            tries += 1
-            got = self.arena.try_lock(lock_at)
+            attempts += 1
+            lock_result = self.arena.try_lock(lock_at)
         try:
-            if got == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
                 self.arena.put_u32(
@@ -428,12 +431,12 @@ class SlabAllocator:
     def recover_abandoned_free_list(self, size_class: int, free_list: int) -> bool:
         """Rebuild a free list if its lock holder died, without blocking; True if rebuilt."""
         lock_at = self.free_list_lock_offset(size_class, free_list)
-        got = self.arena.try_lock(lock_at)
-        if got == _LOCK_BUSY:
+        lock_result = self.arena.try_lock(lock_at)
+        if lock_result == _LOCK_BUSY:
             return False
         try:
-            if got == _LOCK_OWNER_DIED:
+            if lock_result == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
         finally:
             self.arena.unlock(lock_at)
-        return got == _LOCK_OWNER_DIED
+        return lock_result == _LOCK_OWNER_DIED

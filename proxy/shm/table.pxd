@@ -47,8 +47,8 @@ cdef class SharedHashTable(HashChains):
     cpdef tuple scan_expired(self, uint64_t now, Py_ssize_t cursor, Py_ssize_t limit)
     @cython.locals(offset="size_t", stripe_offset="size_t")
     cdef bytes _read_locked(self, bytes key, uint32_t hash32)
-    @cython.locals(offset="size_t", fresh="size_t", link_offset="size_t", next_link="uint32_t",
-                   old_units="int64_t", stripe_at="size_t", old_size="size_t")
+    @cython.locals(offset="size_t", new_slot="size_t", link_offset="size_t", next_link="uint32_t",
+                   old_gauge_value="int64_t", stripe_at="size_t", old_size="size_t")
     cdef bint _commit_locked(self, bytes key, uint32_t hash32, uint64_t commit_stamp, bytes payload,
                              uint64_t expires_at, uint32_t gauge_value) except -1
     cdef int _check_capacity(self) except -1

@@ -213,19 +213,19 @@ class SharedHashTable(HashChains):
 
         Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete.
         """
-        found: list[tuple[bytes, bytes]] = []
+        records: list[tuple[bytes, bytes]] = []
         bucket = cursor
         end = min(bucket + 16 * limit + 64, self.bucket_mask + 1)
-        while bucket < end and len(found) < limit:
+        while bucket < end and len(records) < limit:
             heads = self.prefetch_buckets(bucket, end, _PREFETCH_BYTES_PER_RECORD)
             for offset in range(0, len(heads), 4):
                 if get_u32(heads, offset):
-                    if len(found) >= limit:
+                    if len(records) >= limit:
                         break
                     for row in self._read_bucket(bucket, False, 0):
-                        found.append((row[0], row[1]))
+                        records.append((row[0], row[1]))
                 bucket += 1
-        return found, 0 if bucket > self.bucket_mask else bucket
+        return records, 0 if bucket > self.bucket_mask else bucket
 
     def scan_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
         """Return (key, payload) for all records in one bucket."""
@@ -236,31 +236,31 @@ class SharedHashTable(HashChains):
 
         This is needed when the change log reports that any record of the stripe may have changed.
         """
-        found: list[tuple[bytes, bytes]] = []
+        records: list[tuple[bytes, bytes]] = []
         for bucket in range(stripe, self.bucket_mask + 1, self.lock_stripe_mask + 1):
             for row in self._read_bucket(bucket, False, 0):
-                found.append((row[0], row[1]))
-        return found
+                records.append((row[0], row[1]))
+        return records
 
     def scan_expired(self, now: int, cursor: int, limit: int) -> tuple[list[bytes], int]:
         """Return the next batch of keys whose records have expired by `now`, and the next cursor.
 
         Pass cursor 0 to start a scan. A returned cursor of 0 means that the scan is complete.
         """
-        found: list[bytes] = []
+        keys: list[bytes] = []
         bucket = cursor
         end = min(bucket + 64 * limit + 1024, self.bucket_mask + 1)
-        while bucket < end and len(found) < limit:
+        while bucket < end and len(keys) < limit:
             heads = self.prefetch_buckets(bucket, end, _CACHE_LINE_BYTES)
             for offset in range(0, len(heads), 4):
                 if get_u32(heads, offset) and self._may_have_expired(bucket, now):
-                    if len(found) >= limit:
+                    if len(keys) >= limit:
                         break
                     for row in self._read_bucket(bucket, True, now):
-                        found.append(row[0])
+                        keys.append(row[0])
                 bucket += 1
-        self.prefetch(found)  # the calling code reads or deletes these records next
-        return found, 0 if bucket > self.bucket_mask else bucket
+        self.prefetch(keys)  # the calling code reads or deletes these records next
+        return keys, 0 if bucket > self.bucket_mask else bucket
 
     # -- statistics ------------------------------------------------------------------------------
 
@@ -285,8 +285,10 @@ class SharedHashTable(HashChains):
     @property
     def used_bytes(self) -> int:
         """The number of bytes in use: the file size minus the memory pages not yet allocated."""
-        owned = sum(self.slabs.page_size_class(page) >= 0 for page in range(self.slabs.page_count))
-        return self.slabs.pages_offset + owned * layout.PAGE_BYTES
+        used_pages = sum(
+            self.slabs.page_size_class(page) >= 0 for page in range(self.slabs.page_count)
+        )
+        return self.slabs.pages_offset + used_pages * layout.PAGE_BYTES
 
     @property
     def file_bytes(self) -> int:
@@ -361,36 +363,36 @@ class SharedHashTable(HashChains):
             if payload is None:
                 return True
             self._check_capacity()
-            fresh = self._write_slot(key, hash32, payload, expires_at, gauge_value, 0)
+            new_slot = self._write_slot(key, hash32, payload, expires_at, gauge_value, 0)
             link_offset = self.bucket_head_offset(hash32)
-            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, self.arena.u32(link_offset))
-            self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
-            self.arena.put_u32(link_offset, fresh >> 5)  # commit point of an insert
-            self.last_commit_stamp = self._commit_stamp_of_record(fresh)
+            self.arena.put_u32(new_slot + _SLOT_NEXT_OFFSET, self.arena.u32(link_offset))
+            self.arena.put_u32(new_slot + _SLOT_STATE_OFFSET, _SLOT_LIVE)
+            self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of an insert
+            self.last_commit_stamp = self._commit_stamp_of_record(new_slot)
             if self.changes is not None:
                 self.last_change_ring_position = self.changes.append_change(self.table_id, key)
             self._update_counts(hash32, 1, gauge_value)
             return True
         if self._commit_stamp_of_record(offset) != commit_stamp:
             return False
-        old_units = self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
+        old_gauge_value = self.arena.u32(offset + _SLOT_GAUGE_OFFSET)
         next_link = self.arena.u32(offset + _SLOT_NEXT_OFFSET)
         if payload is None:
             self.arena.put_u32(link_offset, next_link)  # commit point of a delete
             if self.changes is not None:
                 self.last_change_ring_position = self.changes.append_change(self.table_id, key)
-            self._update_counts(hash32, -1, -old_units)
+            self._update_counts(hash32, -1, -old_gauge_value)
         else:
             old_size = self.slabs.slot_size(offset)
-            fresh = self._write_slot(key, hash32, payload, expires_at, gauge_value, old_size)
-            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, next_link)
-            self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
-            self.arena.put_u32(link_offset, fresh >> 5)  # commit point of a replacement
-            self.last_commit_stamp = self._commit_stamp_of_record(fresh)
+            new_slot = self._write_slot(key, hash32, payload, expires_at, gauge_value, old_size)
+            self.arena.put_u32(new_slot + _SLOT_NEXT_OFFSET, next_link)
+            self.arena.put_u32(new_slot + _SLOT_STATE_OFFSET, _SLOT_LIVE)
+            self.arena.put_u32(link_offset, new_slot >> 5)  # commit point of a replacement
+            self.last_commit_stamp = self._commit_stamp_of_record(new_slot)
             if self.changes is not None:
                 self.last_change_ring_position = self.changes.append_change(self.table_id, key)
-            if gauge_value != old_units:
-                self._update_counts(hash32, 0, gauge_value - old_units)
+            if gauge_value != old_gauge_value:
+                self._update_counts(hash32, 0, gauge_value - old_gauge_value)
         self.free_unlinked_slot(offset, hash32)
         return True
 

@@ -184,10 +184,10 @@ class WorkerTable:
         """Return the kernel's drop count from which a worker's socket drops are counted; None if
         unset.
         """
-        word = self.arena.u64(_slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET)
-        if word == _SOCKET_DROP_BASELINE_UNSET:
+        baseline = self.arena.u64(_slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET)
+        if baseline == _SOCKET_DROP_BASELINE_UNSET:
             return None
-        return word if word < _SOCKET_DROP_BASELINE_UNSET else word - _MASK64 - 1
+        return baseline if baseline < _SOCKET_DROP_BASELINE_UNSET else baseline - _MASK64 - 1
 
     def acknowledge_version(self, worker_slot: int, version: int) -> None:
         """Tell the supervisor that a worker has applied this table's changes up to `version`."""
@@ -245,16 +245,18 @@ class WorkerTable:
     def _active_and_draining_slots(self) -> tuple[int, list[int], list[int]]:
         version = self.version
         if self._cached_slot_lists[0] != version:
-            orders = [self.get_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)]
-            at_work = [
+            commands = [self.get_command(worker_slot) for worker_slot in range(MAX_WORKER_SLOTS)]
+            running = [
                 worker_slot
-                for worker_slot, order in enumerate(orders)
-                if order in ACTIVE_WORKER_COMMANDS
+                for worker_slot, command in enumerate(commands)
+                if command in ACTIVE_WORKER_COMMANDS
             ]
             draining = [
-                worker_slot for worker_slot in at_work if orders[worker_slot] is WorkerCommand.DRAIN
+                worker_slot
+                for worker_slot in running
+                if commands[worker_slot] is WorkerCommand.DRAIN
             ]
-            self._cached_slot_lists = version, at_work, draining
+            self._cached_slot_lists = version, running, draining
         return self._cached_slot_lists
 
 

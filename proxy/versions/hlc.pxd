@@ -11,7 +11,7 @@ cdef class HybridClock:
     cdef readonly unsigned long long max_peer_clock_lead_ms
     cdef readonly unsigned long long last_version
 
-    @cython.locals(wall="unsigned long long", last="unsigned long long")
+    @cython.locals(wall_version="unsigned long long", last="unsigned long long")
     cpdef unsigned long long next_version(
         self, unsigned long long now_ms, unsigned long long previous_version=*
     ) except? 0

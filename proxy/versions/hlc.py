@@ -32,10 +32,10 @@ class HybridClock:
         """Return a new version that is higher than `previous_version` and than any issued or
         received so far.
         """
-        wall = (now_ms & MILLISECONDS_MASK) << LOGICAL_COUNTER_BITS
+        wall_version = (now_ms & MILLISECONDS_MASK) << LOGICAL_COUNTER_BITS
         last = self.last_version if self.last_version > previous_version else previous_version
-        if wall > last:
-            self.last_version = wall
+        if wall_version > last:
+            self.last_version = wall_version
         elif last == MAX_VERSION:
             raise VersionClockExhausted("the hybrid clock has reached its last version")
         else:

@@ -20,6 +20,8 @@ cdef class RecordCodec:
     )
 
 
-@cython.locals(whole=bytes, merged=bytes, local_node_id="unsigned int", now_s="unsigned long long",
-               grace_s="unsigned long long", tombstone_cutoff="unsigned long long")
+@cython.locals(
+    expanded=bytes, merged=bytes, local_node_id="unsigned int", now_s="unsigned long long",
+    grace_s="unsigned long long", tombstone_cutoff="unsigned long long",
+)
 cpdef bytes merge_peer_record(RecordCodec codec, bytes local, bytes remote, object cutoffs)

@@ -97,17 +97,17 @@ def merge_peer_record(
     Raise `ReplicationDeltaBaseMissing` if `remote` is a delta record and `local` lacks the data
     that the delta omits.
     """
-    whole = codec.expand_delta(remote, local)
-    if whole is None:
+    expanded = codec.expand_delta(remote, local)
+    if expanded is None:
         raise ReplicationDeltaBaseMissing(
             "a peer sent a partial update of a record that is missing here"
         )
     codec.last_merge_used_both_records = False
     if local is None:
         local_node_id, now_s, grace_s, tombstone_cutoff = cutoffs
-        return codec.remove_expired_parts(whole, local_node_id, now_s, grace_s, tombstone_cutoff)
-    merged = codec.merge(local, whole)
+        return codec.remove_expired_parts(expanded, local_node_id, now_s, grace_s, tombstone_cutoff)
+    merged = codec.merge(local, expanded)
     if merged is local:
         return None
-    codec.last_merge_used_both_records = merged is not whole
+    codec.last_merge_used_both_records = merged is not expanded
     return merged
