@@ -53,15 +53,15 @@ class AntiEntropy:
         outbox: ClusterOutbox,
         membership: Membership,
         link_by_peer: dict[int, PeerLink],
-        synced: bool,
+        has_complete_copy: bool,
     ) -> None:
         self.settings = settings
         self.replication = replication
         self.outbox = outbox
         self.membership = membership
         self.link_by_peer = link_by_peer
-        self.has_complete_copy = synced  # True once this node has had a complete copy
-        self.unsynced_reason = "" if synced else "just started"
+        self.has_complete_copy = has_complete_copy  # True once this node has had a complete copy
+        self.unsynced_reason = "" if has_complete_copy else "just started"
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.outgoing_snapshot: OutgoingSnapshot | None = None
         # peer that got SNAPSHOT_DEFERRED -> time until which it counts as load
@@ -128,15 +128,17 @@ class AntiEntropy:
                 f"a snapshot of node {self.incoming_snapshot.source_node} is coming: "
                 f"{self.incoming_snapshot.record_count} records"
             )
-        lacking = self._unsynced_peers()
-        troubles = "".join(
-            f"; {t}" for t in (self.link_by_peer[p].replication_stall_reason for p in lacking) if t
+        unsynced = self._unsynced_peers()
+        reasons = "".join(
+            f"; {reason}"
+            for reason in (self.link_by_peer[p].replication_stall_reason for p in unsynced)
+            if reason
         )
         if not self.has_complete_copy:
-            return f"not synced: {self.unsynced_reason}{troubles}"
-        if lacking:
-            nodes = ", ".join(str(peer) for peer in lacking)
-            return f"comparing with node {nodes}{troubles}"
+            return f"not synced: {self.unsynced_reason}{reasons}"
+        if unsynced:
+            nodes = ", ".join(str(peer) for peer in unsynced)
+            return f"comparing with node {nodes}{reasons}"
         return f"synced: {self.unsynced_reason}" if self.unsynced_reason else "synced"
 
     def mark_copy_complete(self, reason: str) -> None:
@@ -168,7 +170,7 @@ class AntiEntropy:
             self.unsynced_reason = "a seed, waiting for a donor"
 
     def _peers_with_complete_data(self) -> set[int]:
-        found = set()
+        peers = set()
         for peer, link in self.link_by_peer.items():
             last_heartbeat = self.membership.peers[peer].last_heartbeat
             if (
@@ -176,8 +178,8 @@ class AntiEntropy:
                 and last_heartbeat.has_complete_copy
                 and link.receiver.accepts_changes
             ):
-                found.add(peer)
-        return found
+                peers.add(peer)
+        return peers
 
     # -- receiving snapshots -----------------------------------------------------------------------
 
@@ -196,23 +198,23 @@ class AntiEntropy:
         return self._serve_snapshot(now)
 
     def _check_snapshot_timeouts(self, now: int) -> None:
-        pull = self.incoming_snapshot
-        if pull is None:
+        snapshot = self.incoming_snapshot
+        if snapshot is None:
             return
-        if now - pull.last_progress_at >= self.settings.timers.snapshot_timeout_ms:
+        if now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms:
             self._abort_incoming_snapshot(now, "it timed out")
         elif (
-            not pull.has_source_responded
-            and now - pull.requested_at >= 2 * self.settings.timers.retransmit_timeout_ms
+            not snapshot.has_source_responded
+            and now - snapshot.requested_at >= 2 * self.settings.timers.retransmit_timeout_ms
         ):
-            self._send_snapshot_request(pull, now)
+            self._send_snapshot_request(snapshot, now)
 
     def _abort_incoming_snapshot(self, now: int, reason: str) -> None:
         assert self.incoming_snapshot is not None
-        donor = self.incoming_snapshot.source_node
-        self._set_unsynced_reason(f"the snapshot of node {donor} was aborted: {reason}")
+        source_node = self.incoming_snapshot.source_node
+        self._set_unsynced_reason(f"the snapshot of node {source_node} was aborted: {reason}")
         self.outbox.counters["snapshots_failed"] += 1
-        self._snapshot_retry_at_by_peer[donor] = now + self.settings.timers.hello_retry_ms
+        self._snapshot_retry_at_by_peer[source_node] = now + self.settings.timers.hello_retry_ms
         self.incoming_snapshot = None
 
     def _set_unsynced_reason(self, reason: str) -> None:
@@ -224,44 +226,50 @@ class AntiEntropy:
             self.unsynced_reason = reason
 
     def _request_snapshot(self, now: int) -> None:
-        needy = [
+        due_peers = [
             peer
             for peer, link in self.link_by_peer.items()
             if link.receiver.accepts_changes and now >= link.receiver.next_resync_at
         ]
-        synced = {
+        synced_peers = {
             peer
             for peer in self._peers_with_complete_data()
             if now >= self._snapshot_retry_at_by_peer.get(peer, 0)
         }
-        needy = [peer for peer in needy if now >= self._snapshot_retry_at_by_peer.get(peer, 0)]
-        load = {}
+        due_peers = [
+            peer for peer in due_peers if now >= self._snapshot_retry_at_by_peer.get(peer, 0)
+        ]
+        load_by_peer = {}
         for peer in self.link_by_peer:
             last_heartbeat = self.membership.peers[peer].last_heartbeat
-            load[peer] = last_heartbeat.pending_snapshot_count if last_heartbeat is not None else 0
-        donor = choose_snapshot_source(
-            self.settings.node, needy, synced, load, self.has_complete_copy
+            load_by_peer[peer] = (
+                last_heartbeat.pending_snapshot_count if last_heartbeat is not None else 0
+            )
+        source_node = choose_snapshot_source(
+            self.settings.node, due_peers, synced_peers, load_by_peer, self.has_complete_copy
         )
-        if not donor:
+        if not source_node:
             return
-        last_heartbeat = self.membership.peers[donor].last_heartbeat
-        donor_synced = last_heartbeat is not None and last_heartbeat.has_complete_copy
+        last_heartbeat = self.membership.peers[source_node].last_heartbeat
+        is_source_synced = last_heartbeat is not None and last_heartbeat.has_complete_copy
         self._snapshot_request_count += 1
         request_id = now << 16 | self._snapshot_request_count & 0xFFFF
-        self.link_by_peer[donor].receiver.has_missed_changes = False
-        self.incoming_snapshot = IncomingSnapshot(donor, request_id, donor_synced, now, now)
+        self.link_by_peer[source_node].receiver.has_missed_changes = False
+        self.incoming_snapshot = IncomingSnapshot(
+            source_node, request_id, is_source_synced, now, now
+        )
         self._send_snapshot_request(self.incoming_snapshot, now)
 
     def _send_snapshot_request(self, snapshot: IncomingSnapshot, now: int) -> None:
         snapshot.requested_at = now
-        ask = SnapshotRequest(
+        request = SnapshotRequest(
             snapshot.request_id, self.replication.record_checksums.bucket_checksums
         )
         link = self.link_by_peer[snapshot.source_node]
         link.unanswered_request_count += 1
-        self.outbox.send_frame(link, FrameKind.SNAPSHOT_REQUEST, 0, ask.encode())
+        self.outbox.send_frame(link, FrameKind.SNAPSHOT_REQUEST, 0, request.encode())
 
-    def on_snapshot_deferred(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot_deferred(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's reply that it is too busy to send a snapshot (a SNAPSHOT_DEFERRED frame).
 
         The snapshot is requested again after a delay.
@@ -276,7 +284,7 @@ class AntiEntropy:
         self._set_unsynced_reason(f"node {link.peer_node_id} is busy with another snapshot")
         self.incoming_snapshot = None
 
-    def on_snapshot(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Store the records of a snapshot frame from the peer that this node is syncing from.
 
         A frame that arrives out of order is not applied; the peer retransmits it.
@@ -284,44 +292,47 @@ class AntiEntropy:
         (request_id,) = unpack(SNAPSHOT_HEADER_STRUCT, frame.body, 0)
         records = decode_records(frame.body, SNAPSHOT_HEADER_STRUCT.size)
         self.replication.validate_records(records)
-        pull = self._find_incoming_snapshot(link, request_id)
-        if pull is None:
+        snapshot = self._find_incoming_snapshot(link, request_id)
+        if snapshot is None:
             return
-        in_order = frame.sequence == pull.next_frame_number
+        in_order = frame.sequence == snapshot.next_frame_number
         if in_order:
-            done = self.replication.apply_records(link, records, wall)
-            if done <= 0:
+            applied = self.replication.apply_records(link, records, wall_ms)
+            if applied <= 0:
                 link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 self._abort_incoming_snapshot(now, link.replication_stall_reason)
                 link.receiver.next_resync_at = now + self.settings.timers.first_resync_delay_ms
                 return
-            pull.changed_record_count += done - 1
-            pull.accept_frame(frame.sequence, records, now)
-        pull.is_ack_pending = True
-        pull.has_missing_frames |= frame.sequence > pull.next_frame_number
+            snapshot.changed_record_count += applied - 1
+            snapshot.accept_frame(frame.sequence, records, now)
+        snapshot.is_ack_pending = True
+        snapshot.has_missing_frames |= frame.sequence > snapshot.next_frame_number
 
     def _find_incoming_snapshot(self, link: PeerLink, request_id: int) -> IncomingSnapshot | None:
-        pull = self.incoming_snapshot
-        is_meant = pull is not None and (pull.source_node, pull.request_id) == (
+        snapshot = self.incoming_snapshot
+        is_match = snapshot is not None and (snapshot.source_node, snapshot.request_id) == (
             link.peer_node_id,
             request_id,
         )
-        return pull if is_meant else None
+        return snapshot if is_match else None
 
     def send_pending_snapshot_ack(self) -> None:
         """Acknowledge the snapshot frames that this node received in this event loop iteration.
 
         One SNAPSHOT_ACK frame to the sending peer covers all of them and reports any gap.
         """
-        pull = self.incoming_snapshot
-        if pull is not None and pull.is_ack_pending:
-            gap, pull.is_ack_pending, pull.has_missing_frames = (
-                pull.has_missing_frames,
+        snapshot = self.incoming_snapshot
+        if snapshot is not None and snapshot.is_ack_pending:
+            has_gap, snapshot.is_ack_pending, snapshot.has_missing_frames = (
+                snapshot.has_missing_frames,
                 False,
                 False,
             )
             self._send_snapshot_ack(
-                self.link_by_peer[pull.source_node], pull.request_id, pull.next_frame_number, gap
+                self.link_by_peer[snapshot.source_node],
+                snapshot.request_id,
+                snapshot.next_frame_number,
+                has_gap,
             )
 
     def _send_snapshot_ack(
@@ -330,28 +341,28 @@ class AntiEntropy:
         ack = SnapshotAck(request_id, has_gap)
         self.outbox.send_frame(link, FrameKind.SNAPSHOT_ACK, next_frame_number, ack.encode())
 
-    def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's SNAPSHOT_END frame, which ends the snapshot that this node is receiving.
 
         The snapshot is complete if the record count and digest in the frame match the received
         data. Otherwise it is aborted.
         """
         end = SnapshotEnd.decode(frame.body)
-        pull = self._find_incoming_snapshot(link, end.request_id)
-        if pull is None:
+        snapshot = self._find_incoming_snapshot(link, end.request_id)
+        if snapshot is None:
             if self._last_snapshot_source_and_id == (
                 link.peer_node_id,
                 end.request_id,
             ):  # our final SNAPSHOT_ACK was lost
                 self._send_snapshot_ack(link, end.request_id, frame.sequence)
             return
-        if not pull.is_complete(frame.sequence, end):
+        if not snapshot.is_complete(frame.sequence, end):
             self._abort_incoming_snapshot(
                 now, "its record count or digest does not match the received data"
             )
         else:
             self._send_snapshot_ack(link, end.request_id, frame.sequence)
-            self._finish_incoming_snapshot(link, pull, now)
+            self._finish_incoming_snapshot(link, snapshot, now)
 
     def _finish_incoming_snapshot(
         self, link: PeerLink, snapshot: IncomingSnapshot, now: int
@@ -398,37 +409,37 @@ class AntiEntropy:
 
     # -- serving snapshots -------------------------------------------------------------------------
 
-    def on_snapshot_request(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot_request(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's request for a snapshot of this node's data (a SNAPSHOT_REQUEST frame).
 
         The snapshot is queued to start in the next event loop iteration. If this node is busy, it
         replies with SNAPSHOT_DEFERRED instead.
         """
-        ask = SnapshotRequest.decode(frame.body)
-        serving = self.outgoing_snapshot
-        if serving is not None and serving.peer == link.peer_node_id:
-            if serving.request_id == ask.request_id:
-                self._retransmit_snapshot_frames(link, serving)
+        request = SnapshotRequest.decode(frame.body)
+        snapshot = self.outgoing_snapshot
+        if snapshot is not None and snapshot.peer == link.peer_node_id:
+            if snapshot.request_id == request.request_id:
+                self._retransmit_snapshot_frames(link, snapshot)
                 return
-            if ask.request_id > serving.request_id:
+            if request.request_id > snapshot.request_id:
                 self.outgoing_snapshot = None  # the peer abandoned its previous request
-        busy = (
+        is_busy = (
             self._queued_snapshot_request is not None
             and self._queued_snapshot_request[0] != link.peer_node_id
         )
         if (
             self.outgoing_snapshot is not None
-            or busy
+            or is_busy
             or not self.replication.is_checksum_scan_complete
         ):
             self.snapshot_deferral_end_by_peer[link.peer_node_id] = (
                 now + 2 * self.settings.timers.hello_retry_ms
             )
-            body = SNAPSHOT_HEADER_STRUCT.pack(ask.request_id)
+            body = SNAPSHOT_HEADER_STRUCT.pack(request.request_id)
             self.outbox.send_frame(link, FrameKind.SNAPSHOT_DEFERRED, 0, body)
             return
         self.snapshot_deferral_end_by_peer.pop(link.peer_node_id, None)
-        self._queued_snapshot_request = (link.peer_node_id, ask)
+        self._queued_snapshot_request = (link.peer_node_id, request)
 
     def _start_outgoing_snapshot(self, now: int) -> None:
         """Start sending the snapshot that a peer has requested.
@@ -438,14 +449,14 @@ class AntiEntropy:
         """
         if self._queued_snapshot_request is None or not self.replication.are_checksums_current:
             return
-        peer, ask = self._queued_snapshot_request
+        peer, request = self._queued_snapshot_request
         self._queued_snapshot_request = None
-        bucket_mask = self.replication.record_checksums.differing_buckets(ask.bucket_checksums)
+        bucket_mask = self.replication.record_checksums.differing_buckets(request.bucket_checksums)
         self.outgoing_snapshot = OutgoingSnapshot(
-            peer, ask.request_id, bucket_mask, self.replication.disabled_tables, now
+            peer, request.request_id, bucket_mask, self.replication.disabled_tables, now
         )
 
-    def on_snapshot_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot_ack(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's acknowledgement (SNAPSHOT_ACK) of the snapshot frames that this node
         sent.
 
@@ -453,67 +464,67 @@ class AntiEntropy:
         retransmitted.
         """
         ack = SnapshotAck.decode(frame.body)
-        serving = self.outgoing_snapshot
+        snapshot = self.outgoing_snapshot
         if (
-            serving is None
-            or serving.peer != link.peer_node_id
-            or serving.request_id != ack.request_id
+            snapshot is None
+            or snapshot.peer != link.peer_node_id
+            or snapshot.request_id != ack.request_id
         ):
             return
-        serving.on_ack(frame.sequence, now)
+        snapshot.on_ack(frame.sequence, now)
         if (
             ack.has_missing_frames
-            and now - serving.last_sent_at >= self.settings.timers.retransmit_timeout_ms // 4
+            and now - snapshot.last_sent_at >= self.settings.timers.retransmit_timeout_ms // 4
         ):
-            serving.last_sent_at = now
-            self._retransmit_snapshot_frames(link, serving)
+            snapshot.last_sent_at = now
+            self._retransmit_snapshot_frames(link, snapshot)
         elif (
-            serving.are_records_acked
-            and frame.sequence >= serving.next_frame_number
+            snapshot.are_records_acked
+            and frame.sequence >= snapshot.next_frame_number
             and not ack.has_missing_frames
         ):
-            serving.is_end_message_acked = serving.is_end_message_sent
+            snapshot.is_end_message_acked = snapshot.is_end_message_sent
 
     def _serve_snapshot(self, now: int) -> bool:
         self._start_outgoing_snapshot(now)
-        serving = self.outgoing_snapshot
-        if serving is None:
+        snapshot = self.outgoing_snapshot
+        if snapshot is None:
             return False
-        link = self.link_by_peer[serving.peer]
+        link = self.link_by_peer[snapshot.peer]
         if (
             not link.next_hop_node_id
-            or now - serving.last_progress_at >= self.settings.timers.snapshot_timeout_ms
+            or now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms
         ):
             self.outgoing_snapshot = None
             return False
-        frames = serving.next_frames(self.replication.store, self.settings.snapshot_window_frames)
-        is_searching = serving.end_message is None and not serving.frames_in_flight
+        frames = snapshot.next_frames(self.replication.store, self.settings.snapshot_window_frames)
+        is_scanning = snapshot.end_message is None and not snapshot.frames_in_flight
         if (
-            is_searching
-            and now - serving.last_progress_at >= self.settings.timers.snapshot_timeout_ms // 5
+            is_scanning
+            and now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms // 5
         ):
             # so that a long scan does not time out on either side
-            frames.append(serving.build_frame())
-        for number, body in frames:
-            self.outbox.send_frame(link, FrameKind.SNAPSHOT, number, body)
-            serving.last_sent_at = now
-        if serving.are_records_acked and not serving.is_end_message_sent:
-            self._send_snapshot_end(link, serving)
-            serving.is_end_message_sent = True
-            serving.last_sent_at = now
-        if serving.is_end_message_acked:
+            frames.append(snapshot.build_frame())
+        for frame_number, body in frames:
+            self.outbox.send_frame(link, FrameKind.SNAPSHOT, frame_number, body)
+            snapshot.last_sent_at = now
+        if snapshot.are_records_acked and not snapshot.is_end_message_sent:
+            self._send_snapshot_end(link, snapshot)
+            snapshot.is_end_message_sent = True
+            snapshot.last_sent_at = now
+        if snapshot.is_end_message_acked:
             self.outgoing_snapshot = None
-        elif now - serving.last_sent_at >= self.settings.timers.retransmit_timeout_ms:
-            serving.last_sent_at = now
-            self._retransmit_snapshot_frames(link, serving)
+        elif now - snapshot.last_sent_at >= self.settings.timers.retransmit_timeout_ms:
+            snapshot.last_sent_at = now
+            self._retransmit_snapshot_frames(link, snapshot)
         return (
-            serving.end_message is None
-            and len(serving.frames_in_flight) < self.settings.snapshot_window_frames
+            snapshot.end_message is None
+            and len(snapshot.frames_in_flight) < self.settings.snapshot_window_frames
         )
 
     def _retransmit_snapshot_frames(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
-        for number, body in snapshot.frames_in_flight:
-            self.outbox.send_frame(link, FrameKind.SNAPSHOT, number, body)
+        for frame_number, body in snapshot.frames_in_flight:
+            self.outbox.send_frame(link, FrameKind.SNAPSHOT, frame_number, body)
         if snapshot.are_records_acked:
             self._send_snapshot_end(link, snapshot)
 

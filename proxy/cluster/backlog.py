@@ -83,16 +83,16 @@ class ReplicationBacklog:
         """
         if position < self.oldest_change_position:
             raise IndexError(f"position {position} has left the backlog")
-        found: list[BacklogEntry] = []
+        changes: list[BacklogEntry] = []
         limit = min(limit, self.next_change_position - position)
-        number = bisect_right(self._chunk_start_positions, position) - 1
-        while len(found) < limit:
-            skipped = max(0, position - self._chunk_start_positions[number])
-            found += decode_backlog_entries(
-                bytes(self._entry_chunks[number]), skipped, limit - len(found)
+        chunk_index = bisect_right(self._chunk_start_positions, position) - 1
+        while len(changes) < limit:
+            skipped = max(0, position - self._chunk_start_positions[chunk_index])
+            changes += decode_backlog_entries(
+                bytes(self._entry_chunks[chunk_index]), skipped, limit - len(changes)
             )
-            number += 1
-        return found
+            chunk_index += 1
+        return changes
 
 
 def encode_backlog_entry(table: int, key: bytes) -> bytes:
@@ -123,13 +123,13 @@ def decode_backlog_entries(
     p = encoded_entries
     size = len(encoded_entries)
     offset = 0
-    found: list[BacklogEntry] = []
-    while offset < size and len(found) < limit:
+    entries: list[BacklogEntry] = []
+    while offset < size and len(entries) < limit:
         key_at = offset + ENTRY_HEADER_BYTES
         end = key_at + get_u16(p, offset + 1)
         if skip_count:
             skip_count -= 1
         else:
-            found.append((p[offset], encoded_entries[key_at:end]))
+            entries.append((p[offset], encoded_entries[key_at:end]))
         offset = end
-    return found
+    return entries

@@ -33,5 +33,5 @@ cdef class ChangeEncoder:
     cdef int _append_change(self, bytes body) except -1
     cpdef bytes finish_collecting_changes(self)
     cdef int _open_batch(self) except -1
-    @cython.locals(upto="long long", p="unsigned char *", body=bytes)
+    @cython.locals(end_position="long long", p="unsigned char *", body=bytes)
     cdef int _close_batch(self) except -1

@@ -150,13 +150,13 @@ class ChangeEncoder:
 
     def _close_batch(self) -> int:
         """Finish the current batch of changed records, queue it and start a new one."""
-        upto = self.first_backlog_position + self.change_count
+        end_position = self.first_backlog_position + self.change_count
         p = self._batch_buffer.buffer
         put_u64(p, 0, self._batch_backlog_position)
         put_u32(p, _BATCH_RECORD_COUNT_OFFSET, self._batch_record_count)
         body = self._batch_buffer.to_bytes()
         self.batches[self._batch_backlog_position] = (
-            upto,
+            end_position,
             body,
             crc32(body),
             self._batch_record_count,

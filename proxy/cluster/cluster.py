@@ -57,8 +57,8 @@ class Cluster:
         store: ReplicatedTables,
         clock: HybridClock,
         epoch: int,
-        synced: bool = False,
-        places: ChannelCounters | None = None,
+        has_complete_copy: bool = False,
+        channel_counters: ChannelCounters | None = None,
     ) -> None:
         timers = settings.timers
         self.settings = settings
@@ -78,10 +78,17 @@ class Cluster:
             settings, store, clock, self.outbox, self.membership, self.link_by_peer
         )
         self.anti_entropy = AntiEntropy(
-            settings, self.replication, self.outbox, self.membership, self.link_by_peer, synced
+            settings,
+            self.replication,
+            self.outbox,
+            self.membership,
+            self.link_by_peer,
+            has_complete_copy,
         )
-        self.quota_coordinator = QuotaCoordinator(settings, self.outbox, self.link_by_peer, places)
-        self.replication.supports_gateway_quotas = places is not None
+        self.quota_coordinator = QuotaCoordinator(
+            settings, self.outbox, self.link_by_peer, channel_counters
+        )
+        self.replication.supports_gateway_quotas = channel_counters is not None
         self.enabled = True
         self.steady_clock_base_ms = 0  # see proxy/dialog/clock_steps.py; 0 without dialogs
         self.is_idle = False  # at the last check, only heartbeats were due
@@ -124,16 +131,16 @@ class Cluster:
 
     # -- frames in, frames out ---------------------------------------------------------------------
 
-    def on_frame(self, data: bytes, now: int, wall: int) -> None:
+    def on_frame(self, data: bytes, now: int, wall_ms: int) -> None:
         """Process one frame from the cluster bus. An invalid frame is counted and ignored."""
         try:
             frame = decode(data)
-            self._dispatch_frame(frame, now, wall)
-        except BadClusterFrame as bad:
+            self._dispatch_frame(frame, now, wall_ms)
+        except BadClusterFrame as error:
             self.outbox.counters["bad_frames"] += 1
-            self.outbox.log_event("bad frame", str(bad))
+            self.outbox.log_event("bad frame", str(error))
 
-    def _dispatch_frame(self, frame: Frame, now: int, wall: int) -> None:
+    def _dispatch_frame(self, frame: Frame, now: int, wall_ms: int) -> None:
         link = self.link_by_peer.get(frame.sender_node_id)
         if frame.cluster_id != self.settings.cluster or link is None:
             raise BadClusterFrame(
@@ -151,17 +158,17 @@ class Cluster:
             link.unanswered_request_count = 0
             if frame.kind not in FRAME_KINDS_WITHOUT_LINK_CHECK:
                 self._next_link_check_at = -1
-            handler(link, frame, now, wall)
+            handler(link, frame, now, wall_ms)
 
     def _relay_frame(self, frame: Frame, now: int) -> None:
         """Forward a cluster frame from one peer to another peer that it cannot reach directly. A
         frame is relayed at most once.
         """
-        known = frame.destination_node_id in self.link_by_peer and frame.kind not in (
+        can_relay = frame.destination_node_id in self.link_by_peer and frame.kind not in (
             FrameKind.HEARTBEAT,
             FrameKind.BYE,
         )
-        if not known or frame.relay_hop_count or not self.settings.allows_relay_via_peers:
+        if not can_relay or frame.relay_hop_count or not self.settings.allows_relay_via_peers:
             raise BadClusterFrame(f"a frame for node {frame.destination_node_id}")
         if self.enabled and self.membership.has_two_way_link(frame.destination_node_id, now):
             self.outbox.queue_relayed_frame(frame)
@@ -207,20 +214,20 @@ class Cluster:
 
     # -- timers ------------------------------------------------------------------------------------
 
-    def tick(self, now: int, wall: int) -> int:
+    def tick(self, now: int, wall_ms: int) -> int:
         """Run the timers that are due and return the latest time to call this method again."""
         is_link_check_due = now >= self._next_link_check_at
         if is_link_check_due:
             for link in self.link_by_peer.values():
-                self._check_link(link, now, wall)
+                self._check_link(link, now, wall_ms)
             self.replication.negotiate_optional_tables(now)
-        has_more = self.replication.process_local_changes(now, wall)
+        has_more = self.replication.process_local_changes(now, wall_ms)
         if is_link_check_due:
             has_snapshot_work = self.enabled and self.anti_entropy.tick(now)
             self._next_link_check_at = now if has_snapshot_work else self._next_link_check_time(now)
             has_more |= has_snapshot_work
         if now >= self._next_heartbeat_at:
-            self._send_heartbeat(now, wall)
+            self._send_heartbeat(now, wall_ms)
         if now >= self._next_counts_report_at:
             self._send_counts_report(now)
         if now >= self.quota_coordinator.next_tick_at:
@@ -235,11 +242,11 @@ class Cluster:
         self.is_idle = self._is_replication_idle()
         if not self.is_idle:
             return now + LINK_CHECK_INTERVAL_MS
-        silences = [
+        peer_deadlines = [
             p.last_seen_at + self.membership.failure_timeout_ms
             for p in self.membership.peers.values()
         ]
-        deadlines = [deadline for deadline in silences if deadline > now]
+        deadlines = [deadline for deadline in peer_deadlines if deadline > now]
         deadlines += [
             link.receiver.next_resync_at
             for link in self.link_by_peer.values()
@@ -268,13 +275,13 @@ class Cluster:
         # quotas are processed together with counts
         return min(self._next_link_check_at, self._next_heartbeat_at, self._next_counts_report_at)
 
-    def _check_link(self, link: PeerLink, now: int, wall: int) -> None:
+    def _check_link(self, link: PeerLink, now: int, wall_ms: int) -> None:
         """Update the route to a peer, which is direct or through another node.
 
         If the peer has become reachable or unreachable, its replication link is started or stopped.
         """
-        takes_part = self.enabled and self.membership.is_peer_enabled(link.peer_node_id)
-        hop = self.membership.next_hop_node_id(link.peer_node_id, now) if takes_part else 0
+        is_enabled = self.enabled and self.membership.is_peer_enabled(link.peer_node_id)
+        hop = self.membership.next_hop_node_id(link.peer_node_id, now) if is_enabled else 0
         if hop != link.next_hop_node_id:
             self.outbox.log_event(
                 "next hop", f"node {link.peer_node_id} is reached via {hop or 'no route'}"
@@ -295,22 +302,22 @@ class Cluster:
             self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
             self.outbox.log_event("node down", f"node {link.peer_node_id}")
         if hop:
-            self.replication.send_hello(link, now, wall)
+            self.replication.send_hello(link, now, wall_ms)
             self.replication.resend_welcome_frame(link, now)
 
     # -- heartbeats --------------------------------------------------------------------------------
 
-    def _send_heartbeat(self, now: int, wall: int) -> None:
-        beat_ms = (
+    def _send_heartbeat(self, now: int, wall_ms: int) -> None:
+        interval_ms = (
             self._idle_heartbeat_interval_ms
             if self.is_idle
             else self.settings.timers.heartbeat_interval_ms
         )
-        self._next_heartbeat_at = now + beat_ms + self._heartbeat_alignment_delay_ms
+        self._next_heartbeat_at = now + interval_ms + self._heartbeat_alignment_delay_ms
         self._heartbeat_alignment_delay_ms = 0
         self._heartbeat_sequence += 1
         heartbeat = ClusterHeartbeat(
-            wall,
+            wall_ms,
             self.replication.fully_replicated_until_ms,
             self.replication.record_checksums.root_digest,
             self.replication.backlog.next_change_position,
@@ -326,12 +333,12 @@ class Cluster:
             tuple(self.link_by_peer), self._heartbeat_sequence, heartbeat.encode()
         )
 
-    def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         heartbeat = ClusterHeartbeat.decode(frame.body)
-        before = self.membership.peers[link.peer_node_id].last_heartbeat
+        previous = self.membership.peers[link.peer_node_id].last_heartbeat
         if (
-            before is None
-            or heartbeat[HEARTBEAT_NODE_STATE_SLICE] != before[HEARTBEAT_NODE_STATE_SLICE]
+            previous is None
+            or heartbeat[HEARTBEAT_NODE_STATE_SLICE] != previous[HEARTBEAT_NODE_STATE_SLICE]
         ):
             self._next_link_check_at = -1
         if not self.membership.is_peer_alive(link.peer_node_id, now):
@@ -346,7 +353,7 @@ class Cluster:
             # align our heartbeats with the peer's to save a wake-up
             self._next_heartbeat_at = self._next_counts_report_at = now
             self._heartbeat_alignment_delay_ms = self.settings.timers.heartbeat_interval_ms // 8
-        self.membership.on_heartbeat(link.peer_node_id, heartbeat, now, wall)
+        self.membership.on_heartbeat(link.peer_node_id, heartbeat, now, wall_ms)
         if self.enabled:
             self.anti_entropy.on_peer_root_checksum(link, heartbeat.root_checksum, now)
         if self.is_idle and self._next_link_check_at > now:
@@ -355,12 +362,12 @@ class Cluster:
         lead_ms = self.membership.allowed_clock_lead_ms(
             link.peer_node_id, self.settings.max_clock_lead_ms
         )
-        for name, epoch, holder in heartbeat.sharing_tags:
-            if self.sharing_tags.on_peer_tag_state(name, epoch, holder, wall, lead_ms):
-                text = f"{name} is held by {holder or 'no node'} since {epoch}"
+        for name, epoch, active_node in heartbeat.sharing_tags:
+            if self.sharing_tags.on_peer_tag_state(name, epoch, active_node, wall_ms, lead_ms):
+                text = f"{name} is held by {active_node or 'no node'} since {epoch}"
                 self.outbox.log_event("sharing tag changed", text)
 
-    def _on_peer_shutdown(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def _on_peer_shutdown(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         self.membership.mark_down(link.peer_node_id)
         self.cluster_wide_counts.drop_node_counts(link.peer_node_id)
         if frame.body[:1] == b"\1":
@@ -376,18 +383,18 @@ class Cluster:
 
     # -- tags, counts, administration --------------------------------------------------------------
 
-    def activate_sharing_tag(self, name: str, now: int, wall: int) -> int:
+    def activate_sharing_tag(self, name: str, now: int, wall_ms: int) -> int:
         """Make this node active for a sharing tag (clusterer_shtag_set_active)."""
-        epoch = self.sharing_tags.activate(name, wall)
+        epoch = self.sharing_tags.activate(name, wall_ms)
         self._announce_sharing_tag_change(now, f"{name} is active here since {epoch}")
         return epoch
 
-    def deactivate_sharing_tag(self, name: str, now: int, wall: int) -> int:
+    def deactivate_sharing_tag(self, name: str, now: int, wall_ms: int) -> int:
         """Make this node backup for a sharing tag.
 
         Return the tag's epoch, a number that increases with every change of the tag's state.
         """
-        epoch = self.sharing_tags.deactivate(name, wall)
+        epoch = self.sharing_tags.deactivate(name, wall_ms)
         self._announce_sharing_tag_change(now, f"{name} is backup here since {epoch}")
         return epoch
 
@@ -418,17 +425,17 @@ class Cluster:
             for link in self.link_by_peer.values():
                 self.outbox.send_frame(link, FrameKind.COUNTS, self._counts_report_sequence, body)
 
-    def _on_counts_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def _on_counts_report(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         counts_report = CountsReport.decode(frame.body)
-        refused = self.cluster_wide_counts.on_peer_counts(
+        rejected_count = self.cluster_wide_counts.on_peer_counts(
             link.peer_node_id,
             frame.sender_start_epoch,
             frame.sequence,
             list(counts_report.counts),
             now,
         )
-        if refused:
-            self.outbox.counters["counts_refused"] += refused
+        if rejected_count:
+            self.outbox.counters["counts_refused"] += rejected_count
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
         """Replace the list of cluster peers (clusterer_reload, clusterer_remove_node)."""
@@ -447,14 +454,14 @@ class Cluster:
 
     def resync_now(self, now: int) -> bool:
         """Resynchronize with all reachable peers (ul_cluster_sync); return False if none."""
-        reached = False
+        has_live_peer = False
         for link in self.link_by_peer.values():
             if link.receiver.accepts_changes:
                 link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 link.receiver.next_resync_at = now
-                reached = True
+                has_live_peer = True
         self._next_link_check_at = -1
-        return reached
+        return has_live_peer
 
     def set_enabled(self, enabled: bool) -> None:
         """Enable or disable this node's participation in the cluster (clusterer_set_status)."""

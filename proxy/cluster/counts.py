@@ -68,9 +68,11 @@ class ClusterWideCounts:
 
         Each entry is (kind, name, count). A change is returned only once.
         """
-        found = [(kind, name, count) for (kind, name), count in self._changed_local_counts.items()]
+        changes = [
+            (kind, name, count) for (kind, name), count in self._changed_local_counts.items()
+        ]
         self._changed_local_counts.clear()
-        return found
+        return changes
 
     def drain_all_local_counts(self) -> list[tuple[int, bytes, int]]:
         """Return all of this node's dialog profile and rate-limit counts, to refresh the peers.
@@ -92,7 +94,7 @@ class ClusterWideCounts:
         report; a higher one is newer. Return the number of counts dropped because the per-node
         limit was reached.
         """
-        peer_counts, refused = self._counts_by_peer.setdefault(node, _PeerCounts(epoch)), 0
+        peer_counts, rejected_count = self._counts_by_peer.setdefault(node, _PeerCounts(epoch)), 0
         if epoch < peer_counts.peer_start_epoch:
             return 0
         if epoch > peer_counts.peer_start_epoch:
@@ -101,18 +103,18 @@ class ClusterWideCounts:
         for kind, name, count in counts:
             if kind in self.disabled_count_kinds:
                 continue
-            old = peer_counts.counts.get((kind, name))
-            if old is not None and old[1] >= sequence:
+            previous = peer_counts.counts.get((kind, name))
+            if previous is not None and previous[1] >= sequence:
                 continue
-            if old is None and len(peer_counts.counts) >= bounds.MAX_SHARED_COUNTS_PER_NODE:
-                refused += 1
+            if previous is None and len(peer_counts.counts) >= bounds.MAX_SHARED_COUNTS_PER_NODE:
+                rejected_count += 1
                 continue
             peer_counts.counts[kind, name] = (count, sequence, now)
-            same = old is not None and old[0] == count
-            (self._unchanged_peer_counts if same else self._changed_peer_counts)[
+            is_unchanged = previous is not None and previous[0] == count
+            (self._unchanged_peer_counts if is_unchanged else self._changed_peer_counts)[
                 node, kind, name
             ] = None
-        return refused
+        return rejected_count
 
     def set_enabled(self, kind: int, enabled: bool) -> None:
         """Enable or disable the exchange of dialog profile counts or rate-limit counts with peers.
@@ -123,8 +125,8 @@ class ClusterWideCounts:
             self.disabled_count_kinds.discard(kind)
             return
         self.disabled_count_kinds.add(kind)
-        for known, name in list(self.local_counts):
-            self.set_local_count(known, name, self.local_counts[known, name])
+        for count_kind, name in list(self.local_counts):
+            self.set_local_count(count_kind, name, self.local_counts[count_kind, name])
         for node, peer_counts in self._counts_by_peer.items():
             self._drop_peer_counts(node, [key for key in peer_counts.counts if key[0] == kind])
 
@@ -141,8 +143,8 @@ class ClusterWideCounts:
         """
         for node, peer_counts in self._counts_by_peer.items():
             expired = [
-                n
-                for n, entry in peer_counts.counts.items()
+                key
+                for key, entry in peer_counts.counts.items()
                 if now - entry[2] >= self.peer_count_ttl_ms
             ]
             self._drop_peer_counts(node, expired)
@@ -160,12 +162,12 @@ class ClusterWideCounts:
         Each entry is (node, kind, name, count). Counts whose value changed come before those that
         were only refreshed.
         """
-        found: list[tuple[int, int, bytes, int]] = []
+        updates: list[tuple[int, int, bytes, int]] = []
         for pending in (self._changed_peer_counts, self._unchanged_peer_counts):
-            for key in list(islice(pending, limit - len(found))):
+            for key in list(islice(pending, limit - len(updates))):
                 del pending[key]
-                found.append((*key, self.count_from_peer(*key, now)))
-        return found
+                updates.append((*key, self.count_from_peer(*key, now)))
+        return updates
 
     def count_from_peer(self, node: int, kind: int, name: bytes, now: int) -> int:
         """Return a peer's dialog profile or rate-limit count; 0 if unknown or expired."""

@@ -85,26 +85,26 @@ class GatewayStateStore:
         """Yield all replicated gateway state records of one type, such as gateway health."""
         for records in iter_batches(self.table.scan, RECORDS_PER_TABLE_SCAN):
             for key, body in records:
-                found = decode_state_record(key, body) if key.startswith(kind + b"\0") else None
-                if found is not None:
-                    yield found
+                state = decode_state_record(key, body) if key.startswith(kind + b"\0") else None
+                if state is not None:
+                    yield state
 
     def _write_record(self, key: bytes, payload: bytes | None, now_ms: int) -> bool:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body, commit_stamp = self.table.read_with_commit_stamp(key)
-            known = (
+            stored_payload = (
                 merge.extract_record_payload(body)
                 if body is not None and GATEWAY_STATE_CODEC.is_valid_body(body)
                 else None
             )
-            if known == payload:
+            if stored_payload == payload:
                 return False
-            floor = (
+            min_version = (
                 GATEWAY_STATE_CODEC.highest_version(body)
                 if body is not None and GATEWAY_STATE_CODEC.is_valid_body(body)
                 else 0
             )
-            version = self.version_clock.next_version(now_ms, floor)
+            version = self.version_clock.next_version(now_ms, min_version)
             if payload is None:
                 tombstone = merge.encode_tombstone(version, self.node)
             else:
@@ -144,8 +144,8 @@ def commit_state_record(
         return table.commit(key, commit_stamp, None, 0, 0)
     if merge.extract_record_payload(body) is not None:
         return table.commit(key, commit_stamp, body, NEVER_EXPIRES, 1)
-    due = (GATEWAY_STATE_CODEC.highest_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
-    return table.commit(key, commit_stamp, body, due, 0)
+    expires_at = (GATEWAY_STATE_CODEC.highest_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
+    return table.commit(key, commit_stamp, body, expires_at, 0)
 
 
 def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: int) -> int:

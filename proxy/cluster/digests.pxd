@@ -34,9 +34,11 @@ cdef class AntiEntropyDigests:
     cpdef int prefetch(self, unsigned long long key_hash) except -1
     @cython.locals(record=tuple, table="unsigned int", key=bytes)
     cpdef int prefetch_records(self, list records) except -1
-    @cython.locals(old_live="unsigned long long", stamps=FingerprintTable,
-                   old_dead="unsigned long long",
-                   change="unsigned long long", offset=Py_ssize_t, p="unsigned char *", found=int)
+    @cython.locals(
+        old_live="unsigned long long", fingerprints=FingerprintTable,
+        old_tombstones="unsigned long long", change="unsigned long long", offset=Py_ssize_t,
+        p="unsigned char *", change_kind=int,
+    )
     cpdef int update_record_by_key_hash(
         self, unsigned long long key_hash, unsigned long long live_hash,
         unsigned long long tombstone_hash, unsigned long long static_hash,
@@ -45,9 +47,9 @@ cdef class AntiEntropyDigests:
     cpdef bint is_record_unchanged(self, unsigned int table, bytes key,
         unsigned long long live_hash,
                      unsigned long long tombstone_hash) except -1
-    @cython.locals(record=tuple, table=int, key=bytes, body=bytes, form=RecordCodec)
+    @cython.locals(record=tuple, table=int, key=bytes, body=bytes, codec=RecordCodec)
     cpdef update_records(self, dict codecs, list records)
-    @cython.locals(p="const unsigned char *", q="const unsigned char *", found=bytearray,
-                   to="unsigned char *", bucket=Py_ssize_t)
+    @cython.locals(p="const unsigned char *", q="const unsigned char *", differences=bytearray,
+                   out="unsigned char *", bucket=Py_ssize_t)
     cpdef bytes differing_buckets(self, bytes peer_checksums)
     cpdef clear(self)

@@ -133,33 +133,33 @@ class AntiEntropyDigests:
         The record is identified by the hash of its key. The other arguments and the result are
         those of `AntiEntropyDigests.update_record`.
         """
-        stamps = self._live_record_fingerprints
-        offset = stamps.find_entry_offset(key_hash)
-        old_live = stamps.fingerprint_at_offset(offset)
-        old_dead = (
+        fingerprints = self._live_record_fingerprints
+        offset = fingerprints.find_entry_offset(key_hash)
+        old_live = fingerprints.fingerprint_at_offset(offset)
+        old_tombstones = (
             self._tombstone_fingerprints.get(key_hash, 0) if self._tombstone_fingerprints else 0
         )
-        if old_live == live_hash and old_dead == tombstone_hash:
+        if old_live == live_hash and old_tombstones == tombstone_hash:
             return 0
-        found = (
+        change_kind = (
             _ONLY_DELTA_FIELDS_CHANGED
-            if static_hash and stamps.static_hash_at_offset(offset) == static_hash
+            if static_hash and fingerprints.static_hash_at_offset(offset) == static_hash
             else _RECORD_CHANGED
         )
-        stamps.write_entry(offset, key_hash, live_hash, static_hash)
+        fingerprints.write_entry(offset, key_hash, live_hash, static_hash)
         if tombstone_hash:
             self._tombstone_fingerprints[key_hash] = tombstone_hash
-        elif old_dead:
+        elif old_tombstones:
             del self._tombstone_fingerprints[key_hash]
         change = (
             _record_checksum(key_hash, live_hash, tombstone_hash)
-            - _record_checksum(key_hash, old_live, old_dead)
+            - _record_checksum(key_hash, old_live, old_tombstones)
         ) & _U64_MASK
         offset = 8 * (key_hash & _BUCKET_INDEX_MASK)
         p = self._bucket_checksums
         put_u64(p, offset, (get_u64(p, offset) + change) & _U64_MASK)
         self.root_digest = (self.root_digest + change) & _U64_MASK
-        return found
+        return change_kind
 
     def is_record_unchanged(
         self, table: int, key: bytes, live_hash: int, tombstone_hash: int
@@ -185,9 +185,9 @@ class AntiEntropyDigests:
         """
         for record in records:
             table, key, body = record
-            form = codecs[table]
-            form.compute_fingerprints(body)
-            self.update_record(table, key, form.live_data_fingerprint, form.tombstone_fingerprint)
+            codec = codecs[table]
+            codec.compute_fingerprints(body)
+            self.update_record(table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint)
 
     @property
     def bucket_checksums(self) -> bytes:
@@ -216,11 +216,11 @@ class AntiEntropyDigests:
             raise ValueError(f"invalid checksum list of {len(peer_checksums)} bytes")
         p = self._bucket_checksums
         q = peer_checksums
-        found = bytearray(CHECKSUM_BUCKET_COUNT)
-        to = found
+        differences = bytearray(CHECKSUM_BUCKET_COUNT)
+        out = differences
         for bucket in range(CHECKSUM_BUCKET_COUNT):
-            to[bucket] = get_u64(p, 8 * bucket) != get_u64(q, 8 * bucket)
-        return bytes(found)
+            out[bucket] = get_u64(p, 8 * bucket) != get_u64(q, 8 * bucket)
+        return bytes(differences)
 
     def clear(self) -> None:
         """Discard all record hashes and bucket checksums before a full table rescan."""

@@ -29,11 +29,11 @@ cdef class FingerprintTable:
     @cython.locals(p="unsigned char *", hole="unsigned long long", index="unsigned long long",
                    name="unsigned long long")
     cdef _delete_entry(self, Py_ssize_t offset)
-    @cython.locals(p="const unsigned char *", q="unsigned char *", old=bytearray,
-                   number=Py_ssize_t, size=Py_ssize_t, name="unsigned long long")
+    @cython.locals(p="const unsigned char *", q="unsigned char *", old_entries=bytearray,
+                   entry_index=Py_ssize_t, size=Py_ssize_t, name="unsigned long long")
     cdef _grow(self)
 
 
-@cython.locals(word=Py_ssize_t)
+@cython.locals(word_offset=Py_ssize_t)
 cdef void _copy_entry(unsigned char *target, Py_ssize_t target_offset, const unsigned char *source,
                 Py_ssize_t source_offset) noexcept

@@ -112,21 +112,23 @@ class FingerprintTable:
         put_u64(p, FINGERPRINT_ENTRY_BYTES * hole + 16, 0)
 
     def _grow(self) -> None:
-        old = self._entries
+        old_entries = self._entries
         size = self._index_mask + 1
         self._index_mask = 2 * size - 1
         self._entries = bytearray(2 * FINGERPRINT_ENTRY_BYTES * size)
-        p = old
+        p = old_entries
         q = self._entries
-        for number in range(size):
-            name = get_u64(p, FINGERPRINT_ENTRY_BYTES * number)
+        for entry_index in range(size):
+            name = get_u64(p, FINGERPRINT_ENTRY_BYTES * entry_index)
             if name:
-                _copy_entry(q, self.find_entry_offset(name), p, FINGERPRINT_ENTRY_BYTES * number)
+                _copy_entry(
+                    q, self.find_entry_offset(name), p, FINGERPRINT_ENTRY_BYTES * entry_index
+                )
 
 
 def _copy_entry(
     target: bytearray, target_offset: int, source: bytearray, source_offset: int
 ) -> None:
     """Copy one hash table entry from the buffer `source` to the buffer `target`."""
-    for word in range(0, FINGERPRINT_ENTRY_BYTES, 8):
-        put_u64(target, target_offset + word, get_u64(source, source_offset + word))
+    for word_offset in range(0, FINGERPRINT_ENTRY_BYTES, 8):
+        put_u64(target, target_offset + word_offset, get_u64(source, source_offset + word_offset))

@@ -12,7 +12,7 @@ cpdef bytes encode_records(bytes body_prefix, list records)
 @cython.locals(offset=Py_ssize_t, p="unsigned char *")
 cpdef int append_frame_record(BytesBuilder buffer, unsigned int table, bytes key,
     bytes body) except -1
-@cython.locals(p="const unsigned char *", size=Py_ssize_t, count="unsigned int", found=list,
+@cython.locals(p="const unsigned char *", size=Py_ssize_t, count="unsigned int", records=list,
                length=Py_ssize_t, key_size="unsigned int", body_size="unsigned int",
                key_at=Py_ssize_t, body_at=Py_ssize_t)
 cpdef list decode_records(bytes data, Py_ssize_t offset)

@@ -197,7 +197,7 @@ def decode_records(data: bytes, offset: int) -> list[ReplicatedRecord]:
     offset += 4
     if count > MAX_RECORDS_PER_CLUSTER_FRAME:
         raise BadClusterFrame(f"a frame of {count} records")
-    found: list[ReplicatedRecord] = []
+    records: list[ReplicatedRecord] = []
     for _ in range(count):
         if offset + RECORD_HEADER_BYTES > size:
             raise BadClusterFrame("a record starts beyond the end of its frame")
@@ -212,6 +212,6 @@ def decode_records(data: bytes, offset: int) -> list[ReplicatedRecord]:
             raise BadClusterFrame(f"a record of {length} bytes that does not fit")
         key_at = offset + RECORD_HEADER_BYTES
         body_at = key_at + key_size
-        found.append((p[offset + 4], data[key_at:body_at], data[body_at : body_at + body_size]))
+        records.append((p[offset + 4], data[key_at:body_at], data[body_at : body_at + body_size]))
         offset += length
-    return found
+    return records

@@ -49,16 +49,16 @@ class Membership:
         """Replace the list of cluster peers. If several peers can relay frames to a node, the one
         with the lowest value in `priorities` is chosen.
         """
-        known = self.peers
+        old_peers = self.peers
         order = sorted(peers, key=lambda peer: (priorities.get(peer, DEFAULT_NODE_PRIORITY), peer))
-        self.peers = {peer: known.get(peer) or Peer(peer) for peer in order}
+        self.peers = {peer: old_peers.get(peer) or Peer(peer) for peer in order}
 
-    def on_heartbeat(self, node: int, heartbeat: ClusterHeartbeat, now: int, wall: int) -> None:
+    def on_heartbeat(self, node: int, heartbeat: ClusterHeartbeat, now: int, wall_ms: int) -> None:
         """Record a heartbeat received directly from a peer."""
         peer = self.peers[node]
         peer.last_seen_at = now
         peer.last_heartbeat = heartbeat
-        peer.clock_offset_ms = heartbeat.wall_clock_ms - wall
+        peer.clock_offset_ms = heartbeat.wall_clock_ms - wall_ms
 
     def mark_down(self, node: int) -> None:
         """Mark a peer as down because it has announced its shutdown (a cluster BYE frame)."""
@@ -83,7 +83,9 @@ class Membership:
         node's heartbeats.
         """
         return tuple(
-            (n, self.has_two_way_link(n, now)) for n in self.peers if self.is_peer_alive(n, now)
+            (node, self.has_two_way_link(node, now))
+            for node in self.peers
+            if self.is_peer_alive(node, now)
         )
 
     def next_hop_node_id(self, node: int, now: int) -> int:
@@ -96,13 +98,13 @@ class Membership:
             return node
         if not self.allows_relay_via_peers:
             return NO_NEXT_HOP
-        for other, peer in self.peers.items():
+        for node_id, peer in self.peers.items():
             if (
-                other != node
-                and self.has_two_way_link(other, now)
+                node_id != node
+                and self.has_two_way_link(node_id, now)
                 and _can_peer_relay_to(peer.last_heartbeat, node)
             ):
-                return other
+                return node_id
         return NO_NEXT_HOP
 
     def is_peer_enabled(self, node: int) -> bool:
@@ -118,8 +120,8 @@ class Membership:
         Rejecting those records would block all later changes from that peer.
         """
         peer = self.peers[node]
-        is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
-        return max(max_lead_ms, MAX_LEAD_BEFORE_CLOCK_FIX_MS) if is_right else max_lead_ms
+        is_clock_plausible = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
+        return max(max_lead_ms, MAX_LEAD_BEFORE_CLOCK_FIX_MS) if is_clock_plausible else max_lead_ms
 
     def worst_clock_offset_ms(self, node: int) -> int:
         """Return how far the clock of `node` is from the local clock, in milliseconds.
@@ -136,4 +138,4 @@ def _can_peer_relay_to(heartbeat: ClusterHeartbeat | None, node: int) -> bool:
     """Return True if the sender of a heartbeat is enabled and can relay frames to `node`."""
     if heartbeat is None or not heartbeat.is_node_enabled:
         return False
-    return any(n == node and mutual for n, mutual in heartbeat.live_peers)
+    return any(neighbour == node and is_two_way for neighbour, is_two_way in heartbeat.live_peers)

@@ -62,9 +62,9 @@ class LastWriterWinsCodec(RecordCodec):
         `RecordCodec.tombstone_fingerprint` if the body is a tombstone.
         """
         version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
-        commit_stamp = record_part_fingerprint(crc32(body), version, origin)
+        fingerprint = record_part_fingerprint(crc32(body), version, origin)
         self.live_data_fingerprint, self.tombstone_fingerprint = (
-            (0, commit_stamp) if flags & TOMBSTONE_FLAG else (commit_stamp, 0)
+            (0, fingerprint) if flags & TOMBSTONE_FLAG else (fingerprint, 0)
         )
         return 0
 

@@ -213,13 +213,15 @@ class Hello(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> Hello:
         """Parse a HELLO frame body."""
-        greeting, epoch, position, wall_ms, count = unpack(_HELLO_STRUCT, body, 0)
+        hello_id, epoch, position, wall_ms, count = unpack(_HELLO_STRUCT, body, 0)
         tables = read_bytes(body, _HELLO_STRUCT.size, count)
         offset = _HELLO_STRUCT.size + count
-        mark = read_bytes(body, offset, SECRET_FINGERPRINT_BYTES) if len(body) > offset else b""
+        fingerprint = (
+            read_bytes(body, offset, SECRET_FINGERPRINT_BYTES) if len(body) > offset else b""
+        )
         flags = body[offset + SECRET_FINGERPRINT_BYTES :].ljust(3, b"\0")
-        known = flags[0] > 0, flags[1] > 0, tuple(flags[3 : 3 + flags[2]])
-        return cls(greeting, epoch, position, wall_ms, tuple(tables), mark, *known)
+        capabilities = flags[0] > 0, flags[1] > 0, tuple(flags[3 : 3 + flags[2]])
+        return cls(hello_id, epoch, position, wall_ms, tuple(tables), fingerprint, *capabilities)
 
 
 class Welcome(NamedTuple):
@@ -243,8 +245,8 @@ class Welcome(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> Welcome:
         """Parse a WELCOME frame body."""
-        greeting, position, resumed = unpack(_WELCOME_STRUCT, body, 0)
-        return cls(greeting, position, bool(resumed))
+        hello_id, position, is_resumed = unpack(_WELCOME_STRUCT, body, 0)
+        return cls(hello_id, position, bool(is_resumed))
 
 
 CHANGE_BATCH_HEADER_STRUCT = Struct(
@@ -274,8 +276,8 @@ class ReplicationAck(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> ReplicationAck:
         """Parse an ACK frame body."""
-        epoch, credit, gap, whole = unpack(_REPLICATION_ACK_STRUCT, body, 0)
-        return cls(epoch, credit, bool(gap), bool(whole))
+        epoch, credit, has_gap, is_complete = unpack(_REPLICATION_ACK_STRUCT, body, 0)
+        return cls(epoch, credit, bool(has_gap), bool(is_complete))
 
 
 class SnapshotRequest(NamedTuple):
@@ -342,8 +344,8 @@ class SnapshotAck(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> SnapshotAck:
         """Parse a SNAPSHOT_ACK frame body."""
-        request_id, gap = unpack(_SNAPSHOT_ACK_STRUCT, body, 0)
-        return cls(request_id, bool(gap))
+        request_id, has_gap = unpack(_SNAPSHOT_ACK_STRUCT, body, 0)
+        return cls(request_id, bool(has_gap))
 
 
 class ClusterHeartbeat(NamedTuple):
@@ -379,44 +381,54 @@ class ClusterHeartbeat(NamedTuple):
                 len(self.live_peers),
             )
         ]
-        pieces += [_HEARTBEAT_PEER_STRUCT.pack(node, mutual) for node, mutual in self.live_peers]
+        pieces += [
+            _HEARTBEAT_PEER_STRUCT.pack(node, is_two_way) for node, is_two_way in self.live_peers
+        ]
         pieces.append(len(self.sharing_tags).to_bytes(2, "little"))
-        for name, epoch, holder in self.sharing_tags:
+        for name, epoch, active_node in self.sharing_tags:
             text = name.encode()
-            pieces += [_HEARTBEAT_SHARING_TAG_STRUCT.pack(epoch, holder, len(text)), text]
+            pieces += [_HEARTBEAT_SHARING_TAG_STRUCT.pack(epoch, active_node, len(text)), text]
         pieces.append(self.steady_clock_ms.to_bytes(8, "little"))
         return b"".join(pieces)
 
     @classmethod
     def decode(cls, body: bytes) -> ClusterHeartbeat:
         """Parse a heartbeat frame body."""
-        wall, stable, root, position, synced, seed, serving, enabled, count = unpack(
-            _HEARTBEAT_STRUCT, body, 0
-        )
+        (
+            wall_ms,
+            replicated_until_ms,
+            root,
+            position,
+            is_synced,
+            seed,
+            snapshot_count,
+            enabled,
+            count,
+        ) = unpack(_HEARTBEAT_STRUCT, body, 0)
         if count > bounds.MAX_CLUSTER_NODES:
             raise BadClusterFrame(f"a node with {count} neighbours")
         offset = _HEARTBEAT_STRUCT.size
         neighbours = []
         for _ in range(count):
-            node, mutual = unpack(_HEARTBEAT_PEER_STRUCT, body, offset)
-            neighbours.append((node, bool(mutual)))
+            node, is_two_way = unpack(_HEARTBEAT_PEER_STRUCT, body, offset)
+            neighbours.append((node, bool(is_two_way)))
             offset += _HEARTBEAT_PEER_STRUCT.size
         tags, offset = cls._decode_sharing_tags(body, offset)
-        steady = (
+        steady_ms = (
             int.from_bytes(body[offset : offset + 8], "little") if len(body) >= offset + 8 else 0
         )
         return cls(
-            wall,
-            stable,
+            wall_ms,
+            replicated_until_ms,
             root,
             position,
-            bool(synced),
+            bool(is_synced),
             bool(seed),
-            serving,
+            snapshot_count,
             bool(enabled),
             tuple(neighbours),
             tags,
-            steady if steady < MAX_STEADY_CLOCK_MS else 0,
+            steady_ms if steady_ms < MAX_STEADY_CLOCK_MS else 0,
         )
 
     @classmethod
@@ -430,15 +442,15 @@ class ClusterHeartbeat(NamedTuple):
         if count > bounds.MAX_SHARING_TAGS:
             raise BadClusterFrame(f"a node with {count} sharing tags")
         offset += 2
-        found = []
+        tags = []
         for _ in range(count):
-            epoch, holder, length = unpack(_HEARTBEAT_SHARING_TAG_STRUCT, body, offset)
+            epoch, active_node, length = unpack(_HEARTBEAT_SHARING_TAG_STRUCT, body, offset)
             offset += _HEARTBEAT_SHARING_TAG_STRUCT.size
-            found.append(
-                (_decode_sharing_tag_name(read_bytes(body, offset, length)), epoch, holder)
+            tags.append(
+                (_decode_sharing_tag_name(read_bytes(body, offset, length)), epoch, active_node)
             )
             offset += length
-        return tuple(found), offset
+        return tuple(tags), offset
 
 
 class CountsReport(NamedTuple):
@@ -460,17 +472,17 @@ class CountsReport(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> CountsReport:
         """Parse a COUNTS frame body."""
-        number = int.from_bytes(read_bytes(body, 0, 2), "little")
-        if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadClusterFrame(f"a frame of {number} counts")
+        entry_count = int.from_bytes(read_bytes(body, 0, 2), "little")
+        if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
+            raise BadClusterFrame(f"a frame of {entry_count} counts")
         offset = 2
-        found = []
-        for _ in range(number):
+        counts = []
+        for _ in range(entry_count):
             count, kind, length = unpack(_COUNTS_ENTRY_STRUCT, body, offset)
             offset += _COUNTS_ENTRY_STRUCT.size
-            found.append((kind, read_bytes(body, offset, length), count))
+            counts.append((kind, read_bytes(body, offset, length), count))
             offset += length
-        return cls(tuple(found))
+        return cls(tuple(counts))
 
 
 def decode_snapshot_request_id(body: bytes) -> int:

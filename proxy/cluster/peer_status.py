@@ -28,7 +28,7 @@ RECORD_NOUN_BY_TABLE: Final = {
 
 def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     """Return a short description of a peer's replication status for operators."""
-    membership, sending = cluster.membership, link.sender
+    membership, sender = cluster.membership, link.sender
     peer = membership.peers[link.peer_node_id]
     if not membership.is_peer_enabled(link.peer_node_id):
         return "switched off"
@@ -38,21 +38,21 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
         )
     if link.replication_stall_reason:
         return link.replication_stall_reason
-    quiet_ms = sending.ack_wait_ms(now)
+    ack_wait_ms = sender.ack_wait_ms(now)
     if (
-        quiet_ms >= LAG_WARNING_THRESHOLD_MS
-        or sending.frames_in_flight >= sending.max_frames_in_flight
+        ack_wait_ms >= LAG_WARNING_THRESHOLD_MS
+        or sender.frames_in_flight >= sender.max_frames_in_flight
     ):
-        lacks = describe_missing_changes(
-            cluster.replication.backlog, sending.acked_backlog_position
+        missing_changes = describe_missing_changes(
+            cluster.replication.backlog, sender.acked_backlog_position
         )
-        if quiet_ms < REPLICATION_STALL_THRESHOLD_MS:
-            return f"{lacks} behind, catching up"
-        return f"{lacks} behind, stalled for {quiet_ms // 1_000} s"
+        if ack_wait_ms < REPLICATION_STALL_THRESHOLD_MS:
+            return f"{missing_changes} behind, catching up"
+        return f"{missing_changes} behind, stalled for {ack_wait_ms // 1_000} s"
     is_synced = peer.last_heartbeat is None or peer.last_heartbeat.has_complete_copy
     return (
         UP_TO_DATE_TEXT
-        if sending.is_sending_changes and sending.is_peer_synced and is_synced
+        if sender.is_sending_changes and sender.is_peer_synced and is_synced
         else "compares, catching up"
     )
 
@@ -76,8 +76,8 @@ def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:
     count = backlog.next_change_position - position
     if count > MAX_CHANGES_COUNTED_BY_TABLE or position < backlog.oldest_change_position:
         return f"{count} changes"
-    kinds = Counter(table for table, _ in {*backlog.changes_since(position, count)})
+    count_by_table = Counter(table for table, _ in {*backlog.changes_since(position, count)})
     return ", ".join(
-        f"{number} {RECORD_NOUN_BY_TABLE.get(table, 'record')}{'s' if number > 1 else ''}"
-        for table, number in sorted(kinds.items())
+        f"{table_count} {RECORD_NOUN_BY_TABLE.get(table, 'record')}{'s' if table_count > 1 else ''}"
+        for table, table_count in sorted(count_by_table.items())
     )

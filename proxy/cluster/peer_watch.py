@@ -69,12 +69,14 @@ class PeerDialogSyncTracker:
         yet.
         """
         cluster = self.cluster
-        due = now - LATE_HEARTBEAT_INTERVAL_FACTOR * cluster.settings.timers.heartbeat_interval_ms
+        late_before = (
+            now - LATE_HEARTBEAT_INTERVAL_FACTOR * cluster.settings.timers.heartbeat_interval_ms
+        )
         return self.lost_peer_wait_ms > 0 and any(
             link.next_hop_node_id == link.peer_node_id
             and NEVER_SEEN_TIMESTAMP
             < cluster.membership.peers[link.peer_node_id].last_seen_at
-            < due
+            < late_before
             for link in cluster.link_by_peer.values()
         )
 
@@ -92,22 +94,24 @@ class PeerDialogSyncTracker:
         links = self.cluster.link_by_peer.values()
         for link in links:
             self._update_catch_up_state(link, now)
-        missing = [
+        unreachable = [
             link.peer_node_id
             for link in links
             if not link.next_hop_node_id and not self._has_shut_down_cleanly(link)
         ]
-        returning = [
+        catching_up = [
             link.peer_node_id
             for link in links
             if link.next_hop_node_id and not self._is_caught_up_with_peer(link)
         ]
-        if (missing, returning) != self._lost_and_returning_peers:
-            is_alone = not any(link.next_hop_node_id for link in links)
-            self._lost_and_returning_peers = missing, returning
+        if (unreachable, catching_up) != self._lost_and_returning_peers:
+            is_isolated = not any(link.next_hop_node_id for link in links)
+            self._lost_and_returning_peers = unreachable, catching_up
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
-            self._sip_message_count_at_peer_loss = sip_messages if is_alone and missing else None
-        if not (missing or returning) or not self.lost_peer_wait_ms:
+            self._sip_message_count_at_peer_loss = (
+                sip_messages if is_isolated and unreachable else None
+            )
+        if not (unreachable or catching_up) or not self.lost_peer_wait_ms:
             return PEERS_IN_SYNC
         if self._sip_message_count_at_peer_loss == sip_messages:
             self._lost_peer_wait_ends_at = now + self.lost_peer_wait_ms
@@ -141,7 +145,7 @@ class PeerDialogSyncTracker:
             self._reconnect_times_by_peer.pop(link.peer_node_id, None)
             return
         last_heartbeat = self.cluster.membership.peers[link.peer_node_id].last_heartbeat
-        since, peer_since = self._reconnect_times_by_peer.setdefault(
+        reconnected_at, peer_since = self._reconnect_times_by_peer.setdefault(
             link.peer_node_id, (now, last_heartbeat.wall_clock_ms if last_heartbeat else 0)
         )
         is_direct = last_heartbeat is not None and link.next_hop_node_id == link.peer_node_id
@@ -150,7 +154,7 @@ class PeerDialogSyncTracker:
             and last_heartbeat is not None
             and last_heartbeat.fully_replicated_until_ms >= peer_since
         )
-        if is_confirmed or now - since >= PEER_CATCH_UP_TIMEOUT_MS:
+        if is_confirmed or now - reconnected_at >= PEER_CATCH_UP_TIMEOUT_MS:
             self._caught_up_epoch_by_peer[link.peer_node_id] = link.receiver.peer_start_epoch
             del self._reconnect_times_by_peer[link.peer_node_id]
 
@@ -164,18 +168,18 @@ class PeerDialogSyncTracker:
         The result is 0 if no correction is needed. Call this every second.
         """
         cluster, membership = self.cluster, self.cluster.membership
-        running = [node for node, _ in membership.list_live_peers(now)]
-        leader = min([cluster.settings.node, *running])
+        live_nodes = [node for node, _ in membership.list_live_peers(now)]
+        leader = min([cluster.settings.node, *live_nodes])
         if sharing_tag in cluster.sharing_tags.names:
             leader = cluster.sharing_tags.get(sharing_tag).active_node
-        peer = membership.peers[leader] if leader in running else None
+        peer = membership.peers[leader] if leader in live_nodes else None
         if peer is None or peer.last_heartbeat is None or not cluster.steady_clock_base_ms:
             self._clock_lag_samples.clear()
             return 0
-        theirs = peer.last_heartbeat.steady_clock_ms or min(
+        peer_clock_ms = peer.last_heartbeat.steady_clock_ms or min(
             peer.last_heartbeat.wall_clock_ms, MAX_STEADY_CLOCK_MS
         )
-        sample = peer.last_seen_at, theirs - peer.last_seen_at - cluster.steady_clock_base_ms
+        sample = peer.last_seen_at, peer_clock_ms - peer.last_seen_at - cluster.steady_clock_base_ms
         if sample not in self._clock_lag_samples:
             self._clock_lag_samples.append(sample)
         lags = [lag for _, lag in self._clock_lag_samples]

@@ -36,12 +36,12 @@ def compute_desired_quotas(channels: int, demands: Sequence[ChannelDemand]) -> l
     Every change costs messages, so the current quotas are kept until a node runs short or a channel
     is unassigned.
     """
-    shares = _split_evenly(channels, demands)
+    quotas = _split_evenly(channels, demands)
     if sum(demand.reserved_channels for demand in demands) == channels and not any(
-        map(_needs_more_quota, demands, shares)
+        map(_needs_more_quota, demands, quotas)
     ):
         return [demand.quota for demand in demands]
-    return shares
+    return quotas
 
 
 def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
@@ -51,13 +51,13 @@ def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) ->
     never grows beyond the gateway's limit.
     """
     free = max(0, channels - sum(channel_demand.reserved_channels for channel_demand in demands))
-    shares = []
-    for channel_demand, share in zip(
+    quotas = []
+    for channel_demand, desired in zip(
         demands, compute_desired_quotas(channels, demands), strict=True
     ):
-        shares.append(min(share, channel_demand.reserved_channels + free))
-        free -= max(0, shares[-1] - channel_demand.reserved_channels)
-    return shares
+        quotas.append(min(desired, channel_demand.reserved_channels + free))
+        free -= max(0, quotas[-1] - channel_demand.reserved_channels)
+    return quotas
 
 
 def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
@@ -79,15 +79,15 @@ def _split_evenly(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     calls = sum(demand.active_calls for demand in demands)
     if calls > channels:  # over the limit: scale down, so that not every ended call is replaced
         return [demand.active_calls * channels // calls for demand in demands]
-    shares = [demand.active_calls for demand in demands]
+    quotas = [demand.active_calls for demand in demands]
     for limits in (
         [demand.recently_rejected_calls for demand in demands],
         [channels] * len(demands),
     ):
-        spare = channels - sum(shares)
-        among = [item for item, limit in enumerate(limits) if limit]
-        among.sort(key=lambda item: shares[item] - demands[item].quota)
-        for rank, item in enumerate(among):
-            part = spare // len(among) + (rank < spare % len(among))
-            shares[item] += min(part, limits[item])
-    return shares
+        spare = channels - sum(quotas)
+        eligible = [item for item, limit in enumerate(limits) if limit]
+        eligible.sort(key=lambda item: quotas[item] - demands[item].quota)
+        for rank, item in enumerate(eligible):
+            part = spare // len(eligible) + (rank < spare % len(eligible))
+            quotas[item] += min(part, limits[item])
+    return quotas

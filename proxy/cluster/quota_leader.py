@@ -86,10 +86,13 @@ class PeerQuotaState:
         )
         self.gateway_count = max(self.gateway_count, message.gateway_count)
         for gateway in message.gateway_reports:
-            known = self.report_by_gateway.get(gateway.gateway_name)
-            if known is None and len(self.report_by_gateway) >= bounds.MAX_GATEWAYS:
+            previous = self.report_by_gateway.get(gateway.gateway_name)
+            if previous is None and len(self.report_by_gateway) >= bounds.MAX_GATEWAYS:
                 continue
-            if known is None or known.last_assignment_serial <= gateway.last_assignment_serial:
+            if (
+                previous is None
+                or previous.last_assignment_serial <= gateway.last_assignment_serial
+            ):
                 self.report_by_gateway[gateway.gateway_name] = gateway
 
     def follows_leader(self, leader: int, epoch: int) -> bool:
@@ -98,8 +101,8 @@ class PeerQuotaState:
         The leader is the node that assigns gateway quotas. `epoch` identifies the leader's current
         process run, and must match the epoch that the peer knows.
         """
-        is_led = (self.leader_node_id, self.leader_start_epoch) == (leader, epoch)
-        return is_led and len(self.report_by_gateway) >= min(
+        is_same_leader = (self.leader_node_id, self.leader_start_epoch) == (leader, epoch)
+        return is_same_leader and len(self.report_by_gateway) >= min(
             self.gateway_count, bounds.MAX_GATEWAYS
         )
 
@@ -165,7 +168,7 @@ class QuotaAllocator:
         """
         assignments_by_peer: dict[int, list[QuotaAssignment]] = {}
         for name in sorted(gateway_names):
-            for peer, share in self._recompute_gateway_quotas(
+            for peer, quota in self._recompute_gateway_quotas(
                 name, peer_groups, local_quotas.get(name), apply_local_quota
             ).items():
                 serial = (
@@ -173,7 +176,7 @@ class QuotaAllocator:
                     + 1
                 )
                 assignment = self.quota_state_by_peer[peer].assignment_by_gateway[name] = (
-                    QuotaAssignment(name, serial, share)
+                    QuotaAssignment(name, serial, quota)
                 )
                 assignments_by_peer.setdefault(peer, []).append(assignment)
         for peer, assignments in assignments_by_peer.items():
@@ -219,11 +222,11 @@ class QuotaAllocator:
         quotas = compute_grantable_quotas(
             max(0, channels), [report.channel_demand for report in reports.values()]
         )
-        shares = dict(zip(reports, quotas, strict=True))
+        quota_by_peer = dict(zip(reports, quotas, strict=True))
         changed = {
-            peer: share
-            for peer, share in shares.items()
-            if share != reports[peer].channel_demand.quota
+            peer: quota
+            for peer, quota in quota_by_peer.items()
+            if quota != reports[peer].channel_demand.quota
         }
         new_local_quota = changed.pop(self.local_node_id, None)
         if local_quota is None or new_local_quota is None:
@@ -247,12 +250,12 @@ class QuotaAllocator:
 
     def resend_unconfirmed_quotas(self) -> None:
         """Send again the gateway channel quotas that peers have not confirmed yet."""
-        for number, peer in self.quota_state_by_peer.items():
-            if number in self.link_by_peer and (
-                waiting := [*filter(peer.has_pending_assignment, peer.assignment_by_gateway)]
+        for node_id, peer in self.quota_state_by_peer.items():
+            if node_id in self.link_by_peer and (
+                unconfirmed := [*filter(peer.has_pending_assignment, peer.assignment_by_gateway)]
             ):
                 self._send_assignments(
-                    number, [peer.assignment_by_gateway[name] for name in waiting]
+                    node_id, [peer.assignment_by_gateway[name] for name in unconfirmed]
                 )
 
     def _send_assignments(self, peer: int, assignments: list[QuotaAssignment]) -> None:

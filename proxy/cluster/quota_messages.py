@@ -62,9 +62,9 @@ class QuotaReportMessage(NamedTuple):
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
         pieces = [_QUOTA_REPORT_HEADER.pack(*self[:4], len(self.gateway_reports))]
-        for name, serial, limit, channel_demand, left in self.gateway_reports:
+        for name, serial, limit, channel_demand, orphaned in self.gateway_reports:
             pieces += [
-                _QUOTA_REPORT_ENTRY.pack(serial, limit, *channel_demand, left, len(name)),
+                _QUOTA_REPORT_ENTRY.pack(serial, limit, *channel_demand, orphaned, len(name)),
                 name,
             ]
         return b"".join(pieces)
@@ -76,20 +76,20 @@ class QuotaReportMessage(NamedTuple):
         if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
             raise BadClusterFrame(f"a quota frame for {number} gateways")
         offset = _QUOTA_REPORT_HEADER.size
-        found = []
+        reports = []
         for _ in range(number):
-            serial, limit, share, calls, rejected, left, size = unpack(
+            serial, limit, quota, calls, rejected, orphaned, size = unpack(
                 _QUOTA_REPORT_ENTRY, body, offset
             )
             offset += _QUOTA_REPORT_ENTRY.size
-            channel_demand = ChannelDemand(share, calls, rejected)
-            found.append(
+            channel_demand = ChannelDemand(quota, calls, rejected)
+            reports.append(
                 GatewayQuotaReport(
-                    read_bytes(body, offset, size), serial, limit, channel_demand, left
+                    read_bytes(body, offset, size), serial, limit, channel_demand, orphaned
                 )
             )
             offset += size
-        return cls(leader, leader_epoch, session, total, tuple(found))
+        return cls(leader, leader_epoch, session, total, tuple(reports))
 
 
 class QuotaAssignment(NamedTuple):
@@ -116,21 +116,21 @@ class QuotaAssignmentMessage(NamedTuple):
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
         pieces = [_QUOTA_ASSIGNMENT_HEADER.pack(self.quota_session_id, len(self.assignments))]
-        for name, serial, share in self.assignments:
-            pieces += [_QUOTA_ASSIGNMENT_ENTRY.pack(serial, share, len(name)), name]
+        for name, serial, quota in self.assignments:
+            pieces += [_QUOTA_ASSIGNMENT_ENTRY.pack(serial, quota, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
         """Parse the body of a gateway quota assignment (an QUOTA_ASSIGNMENT frame)."""
-        session, number = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
-        if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadClusterFrame(f"a frame of {number} quota assignments")
+        session, entry_count = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
+        if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
+            raise BadClusterFrame(f"a frame of {entry_count} quota assignments")
         offset = _QUOTA_ASSIGNMENT_HEADER.size
-        found = []
-        for _ in range(number):
-            serial, share, size = unpack(_QUOTA_ASSIGNMENT_ENTRY, body, offset)
+        assignments = []
+        for _ in range(entry_count):
+            serial, quota, size = unpack(_QUOTA_ASSIGNMENT_ENTRY, body, offset)
             offset += _QUOTA_ASSIGNMENT_ENTRY.size
-            found.append(QuotaAssignment(read_bytes(body, offset, size), serial, share))
+            assignments.append(QuotaAssignment(read_bytes(body, offset, size), serial, quota))
             offset += size
-        return cls(session, tuple(found))
+        return cls(session, tuple(assignments))

@@ -134,13 +134,13 @@ class QuotaCoordinator:
 
     def _poll_gateway_usage(self, counters: ChannelCounters, now: int) -> bool:
         """Read how many channels of each gateway this node uses; return False if not known yet."""
-        known = {*self._last_reachable_at_by_peer, *self.link_by_peer}
-        gone = (
+        known_peers = {*self._last_reachable_at_by_peer, *self.link_by_peer}
+        departed = (
             peer
-            for peer in known
+            for peer in known_peers
             if peer not in self.link_by_peer or self._can_reclaim_peer_quota(peer, now)
         )
-        usage_by_gateway = counters.gateway_usage(frozenset(gone))
+        usage_by_gateway = counters.gateway_usage(frozenset(departed))
         if usage_by_gateway is None:
             return False
         for name, usage in usage_by_gateway.items():
@@ -165,33 +165,35 @@ class QuotaCoordinator:
     # -- leader election ---------------------------------------------------------------------------
 
     def _elect_leader(self, now: int) -> None:
-        me = self.settings.node
+        own_node = self.settings.node
         reachable = {
             peer: link
             for peer, link in self.link_by_peer.items()
             if peer not in self._stopped_peers
         }
-        near = [
+        direct_peers = [
             peer
             for peer, link in reachable.items()
             if link.next_hop_node_id and link.supports_gateway_quotas
         ]
         leaders = [
             p
-            for p in near
+            for p in direct_peers
             if p in self._quota_state_by_peer and self._quota_state_by_peer[p].leader_node_id == p
         ]
-        leading = min(leaders, default=NO_LEADER)
-        if self.leader_node_id not in (NO_LEADER, me) and self._has_lost_leader(now):
+        current_leader = min(leaders, default=NO_LEADER)
+        if self.leader_node_id not in (NO_LEADER, own_node) and self._has_lost_leader(now):
             self.leader_node_id = NO_LEADER
-        if leading and (self.leader_node_id == NO_LEADER or leading < self.leader_node_id == me):
-            self._set_leader(leading)
+        if current_leader and (
+            self.leader_node_id == NO_LEADER or current_leader < self.leader_node_id == own_node
+        ):
+            self._set_leader(current_leader)
         elif (
             self.leader_node_id == NO_LEADER
-            and me < min(near, default=me + 1)
+            and own_node < min(direct_peers, default=own_node + 1)
             and self._is_peer_discovery_done(now)
         ):
-            self._set_leader(me)
+            self._set_leader(own_node)
 
     def _has_lost_leader(self, now: int) -> bool:
         link = self.link_by_peer.get(self.leader_node_id)
@@ -220,11 +222,11 @@ class QuotaCoordinator:
         return is_complete or now - self._started_at >= self.settings.timers.peer_failure_timeout_ms
 
     def _set_leader(self, leader: int) -> None:
-        is_me = leader == self.settings.node
+        is_leader = leader == self.settings.node
         self.leader_node_id = leader
         self._leader_start_epoch = (
             self.outbox.node_start_epoch
-            if is_me
+            if is_leader
             else self.link_by_peer[leader].receiver.peer_start_epoch
         )
         self._quota_session_id += 1
@@ -252,9 +254,9 @@ class QuotaCoordinator:
         any node's current quota is unknown.
         """
         peer_groups = PeersByReachability([], [], [])
-        for number, link in self.link_by_peer.items():
-            peer = self._quota_state_by_peer.get(number)
-            if link.supports_gateway_quotas is False or self._can_reclaim_peer_quota(number, now):
+        for node_id, link in self.link_by_peer.items():
+            peer = self._quota_state_by_peer.get(node_id)
+            if link.supports_gateway_quotas is False or self._can_reclaim_peer_quota(node_id, now):
                 continue
             if peer is not None and peer.follows_leader(
                 self.leader_node_id, self._leader_start_epoch
@@ -263,11 +265,11 @@ class QuotaCoordinator:
                     peer_groups.reachable_peers
                     if link.next_hop_node_id
                     else peer_groups.unreachable_peers
-                ).append(number)
-            elif link.next_hop_node_id or number in self._last_reachable_at_by_peer:
+                ).append(node_id)
+            elif link.next_hop_node_id or node_id in self._last_reachable_at_by_peer:
                 return
             else:
-                peer_groups.never_seen_peers.append(number)
+                peer_groups.never_seen_peers.append(node_id)
         self.allocator.assign_quotas(
             gateway_names, peer_groups, self.local_quotas, self._apply_quota
         )
@@ -306,24 +308,24 @@ class QuotaCoordinator:
         )
         self.outbox.send_frame(link, FrameKind.QUOTA_REPORT, 0, message.encode())
 
-    def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Store a peer's report of its gateway channel quotas and usage (a QUOTA_REPORT frame).
 
         If this node is the leader, it then recomputes the quotas of the reported gateways.
         """
         message = QuotaReportMessage.decode(frame.body)
-        known = self._quota_state_by_peer.get(link.peer_node_id)
-        if known is not None and message.quota_session_id < known.quota_session_id:
+        peer_state = self._quota_state_by_peer.get(link.peer_node_id)
+        if peer_state is not None and message.quota_session_id < peer_state.quota_session_id:
             return
-        if known is None or message.quota_session_id > known.quota_session_id:
-            known = self._quota_state_by_peer[link.peer_node_id] = PeerQuotaState(
+        if peer_state is None or message.quota_session_id > peer_state.quota_session_id:
+            peer_state = self._quota_state_by_peer[link.peer_node_id] = PeerQuotaState(
                 message.quota_session_id
             )
-        known.on_report(message)
+        peer_state.on_report(message)
         if self.leader_node_id == message.leader_node_id == self.settings.node:
             self._assign_quotas([gateway.gateway_name for gateway in message.gateway_reports], now)
 
-    def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Apply the gateway channel quotas that the leader node has assigned (an QUOTA_ASSIGNMENT
         frame).
         """

@@ -27,8 +27,8 @@ cdef class Replication:
     cdef long long _last_hello_id
 
     @cython.locals(has_more=bint)
-    cpdef bint process_local_changes(self, long long now, long long wall) except *
-    @cython.locals(telling=ChangeEncoder, taken=Py_ssize_t)
+    cpdef bint process_local_changes(self, long long now, long long wall_ms) except *
+    @cython.locals(encoder=ChangeEncoder, change_count=Py_ssize_t)
     cdef bint _read_changes(self, long long now) except *
     cdef tuple _get_change_batch(self, long long start_position, bint allow_deltas)
     @cython.locals(limit="long long", records=dict, full_records=list, entry=tuple, size=Py_ssize_t,
@@ -36,11 +36,13 @@ cdef class Replication:
     cdef tuple _build_full_record_batch(
         self, long long start_position, bint stop_at_encoded_batches
     )
-    @cython.locals(forms=dict, key=bytes, body=bytes, table=int, form=RecordCodec)
+    @cython.locals(codecs=dict, key=bytes, body=bytes, table=int, codec=RecordCodec)
     cpdef validate_records(self, list records)
-    @cython.locals(forms=dict, form=RecordCodec, newest="unsigned long long", table=int, key=bytes,
-                   body=bytes, stored=bytes, outcome=Py_ssize_t, applied_count=Py_ssize_t)
-    cpdef Py_ssize_t apply_records(self, object link, list records, long long wall) except -2
+    @cython.locals(
+        codecs=dict, codec=RecordCodec, version="unsigned long long", table=int, key=bytes,
+        body=bytes, stored=bytes, outcome=Py_ssize_t, applied_count=Py_ssize_t,
+    )
+    cpdef Py_ssize_t apply_records(self, object link, list records, long long wall_ms) except -2
     cdef object _update_checksums_after_merge(
         self, RecordCodec codec, int table, bytes key, bytes old, bytes new
     )

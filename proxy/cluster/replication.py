@@ -92,7 +92,7 @@ class Replication:
         """True once all local records are included in the checksums that nodes compare."""
         return self.checksum_scan_cursor < 0
 
-    def process_local_changes(self, now: int, wall: int) -> bool:
+    def process_local_changes(self, now: int, wall_ms: int) -> bool:
         """Send recent changes of the local tables to the peers.
 
         Return True if work remains and this method should be called again without waiting.
@@ -102,7 +102,7 @@ class Replication:
         self._encoded_batch_cache.clear()
         has_more = self._read_changes(now)
         self.are_checksums_current = not has_more and self.is_checksum_scan_complete
-        self._update_fully_replicated_time(wall)
+        self._update_fully_replicated_time(wall_ms)
         for link in self.link_by_peer.values():
             has_more |= self._send_change_batches(link, now)
         return has_more or self.checksum_scan_cursor >= 0
@@ -120,20 +120,23 @@ class Replication:
 
     def negotiate_optional_tables(self, now: int) -> None:
         """Stop replicating the tables that a reachable peer's software version does not support."""
-        known = [
+        tables_by_peer = [
             link.supported_optional_tables
             for link in self.link_by_peer.values()
             if link.next_hop_node_id
         ]
-        hidden = {
+        unsupported = {
             table
             for table in self.settings.optional_tables
-            if any(later is not None and table not in later for later in known)
+            if any(
+                peer_tables is not None and table not in peer_tables
+                for peer_tables in tables_by_peer
+            )
         }
-        if hidden == self.unsupported_tables:
+        if unsupported == self.unsupported_tables:
             return
-        self.unsupported_tables = hidden
-        self.store.exclude_tables(hidden)
+        self.unsupported_tables = unsupported
+        self.store.exclude_tables(unsupported)
         self._restart_checksum_scan()
         self.schedule_resync(now)
 
@@ -149,41 +152,41 @@ class Replication:
         self.backlog.mark_changes_lost()
 
     def _read_changes(self, now: int) -> bool:
-        telling = self.change_encoder
-        telling.begin_collecting_changes(self.backlog.next_change_position)
-        taken = self.store.read_changes(MAX_CHANGES_PER_READ, now, telling)
-        if taken == RESULT_CHANGES_LOST:
+        encoder = self.change_encoder
+        encoder.begin_collecting_changes(self.backlog.next_change_position)
+        change_count = self.store.read_changes(MAX_CHANGES_PER_READ, now, encoder)
+        if change_count == RESULT_CHANGES_LOST:
             self.outbox.log_event(
                 "changes lost", "the change ring was overrun: comparing everything"
             )
             self.outbox.counters["overruns"] += 1
             self._restart_checksum_scan()
-            telling.begin_collecting_changes(self.backlog.next_change_position)
+            encoder.begin_collecting_changes(self.backlog.next_change_position)
             return True
-        if telling.change_count:
-            self.backlog.extend(telling.finish_collecting_changes(), telling.change_count)
-        return taken >= MAX_CHANGES_PER_READ
+        if encoder.change_count:
+            self.backlog.extend(encoder.finish_collecting_changes(), encoder.change_count)
+        return change_count >= MAX_CHANGES_PER_READ
 
     def _send_change_batches(self, link: PeerLink, now: int) -> bool:
         """Send pending record changes to a peer, up to its limit of unacknowledged frames. Return
         True if more can be sent at once.
         """
-        sending = link.sender
-        if sending.check_retransmit_timeout(now) and link.next_hop_node_id:
-            sending.rewind_for_retransmit(sending.acked_backlog_position, now)
+        sender = link.sender
+        if sender.check_retransmit_timeout(now) and link.next_hop_node_id:
+            sender.rewind_for_retransmit(sender.acked_backlog_position, now)
             self.outbox.counters["resends"] += 1
         frames = 0
-        while link.next_hop_node_id and sending.may_send(self.backlog.next_change_position):
-            if sending.sent_backlog_position < self.backlog.oldest_change_position:
+        while link.next_hop_node_id and sender.may_send(self.backlog.next_change_position):
+            if sender.sent_backlog_position < self.backlog.oldest_change_position:
                 self._skip_to_newest_change(link, now)
                 return True
             if frames == 8:
                 return True  # yield to the bus and the other peers
-            upto, body, body_sum, _, _ = self._get_change_batch(
-                sending.sent_backlog_position, sending.is_peer_synced
+            end_position, body, body_crc, _, _ = self._get_change_batch(
+                sender.sent_backlog_position, sender.is_peer_synced
             )
-            self.outbox.send_frame(link, FrameKind.DATA, upto, body, body_sum)
-            sending.on_frame_sent(upto, now)
+            self.outbox.send_frame(link, FrameKind.DATA, end_position, body, body_crc)
+            sender.on_frame_sent(end_position, now)
             frames += 1
         return False
 
@@ -262,31 +265,34 @@ class Replication:
         data = encode_records(CHANGE_BATCH_HEADER_STRUCT.pack(start_position), full_records)
         return end_position, data, crc32(data), len(full_records), 0
 
-    def _update_fully_replicated_time(self, wall: int) -> None:
+    def _update_fully_replicated_time(self, wall_ms: int) -> None:
         """Update the wall-clock time up to which all local changes have reached every peer."""
         # ACKs do not cover the changes of a disabled table
         if not self.are_checksums_current or self.disabled_tables:
             return
         head = self.backlog.next_change_position
         if not self._backlog_position_times or self._backlog_position_times[-1][0] < head:
-            self._backlog_position_times.append((head, wall))
+            self._backlog_position_times.append((head, wall_ms))
         links = self.link_by_peer.values()
         if not all(link.sender.is_sending_changes and link.sender.is_peer_synced for link in links):
             return
-        least = min((link.sender.acked_backlog_position for link in links), default=head)
-        if least >= head:
-            self.fully_replicated_until_ms = max(self.fully_replicated_until_ms, wall)
+        min_acked = min((link.sender.acked_backlog_position for link in links), default=head)
+        if min_acked >= head:
+            self.fully_replicated_until_ms = max(self.fully_replicated_until_ms, wall_ms)
             return
-        while len(self._backlog_position_times) > 1 and self._backlog_position_times[1][0] <= least:
+        while (
+            len(self._backlog_position_times) > 1
+            and self._backlog_position_times[1][0] <= min_acked
+        ):
             self._backlog_position_times.popleft()
-        if self._backlog_position_times[0][0] <= least:
+        if self._backlog_position_times[0][0] <= min_acked:
             self.fully_replicated_until_ms = max(
                 self.fully_replicated_until_ms, self._backlog_position_times[0][1]
             )
 
     # -- handshake ---------------------------------------------------------------------------------
 
-    def send_hello(self, link: PeerLink, now: int, wall: int) -> None:
+    def send_hello(self, link: PeerLink, now: int, wall_ms: int) -> None:
         """Send or retransmit HELLO to subscribe to a peer's changes."""
         receiver = link.receiver
         if receiver.state != LinkState.GREETING or now < receiver.hello_retry_at:
@@ -298,13 +304,13 @@ class Replication:
         link.unanswered_request_count += 1
         receiver.hello_retry_at = now + self.settings.timers.hello_retry_ms
         epoch = receiver.peer_start_epoch if receiver.can_resume_replication else 0
-        tables, mark = tuple(sorted(self.settings.tables)), self.settings.secret_fingerprint
-        where = (receiver.last_hello_id, epoch, receiver.applied_change_position, wall)
+        tables, fingerprint = tuple(sorted(self.settings.tables)), self.settings.secret_fingerprint
+        resume_point = (receiver.last_hello_id, epoch, receiver.applied_change_position, wall_ms)
         optional_tables = self.settings.optional_tables
         hello = Hello(
-            *where,
+            *resume_point,
             tables,
-            mark,
+            fingerprint,
             supports_gateway_quotas=self.supports_gateway_quotas,
             optional_tables=optional_tables,
         )
@@ -320,21 +326,19 @@ class Replication:
         That frame or its ACK may be lost. If no record changes follow, nothing would reveal the
         loss, so the frame is repeated.
         """
-        sending = link.sender
-        if sending.is_sending_changes and (
-            sending.is_peer_synced
-            or sending.acked_backlog_position < self.backlog.next_change_position
+        sender = link.sender
+        if sender.is_sending_changes and (
+            sender.is_peer_synced
+            or sender.acked_backlog_position < self.backlog.next_change_position
         ):
             return
-        since = (
-            sending.last_progress_at if sending.is_sending_changes else link.hello_wait_started_at
-        )
+        since = sender.last_progress_at if sender.is_sending_changes else link.hello_wait_started_at
         if now - since >= 2 * self.settings.timers.hello_retry_ms:
             link.hello_wait_started_at = now
             self._skip_to_newest_change(link, now)
             self.outbox.counters["reminders"] += 1
 
-    def on_hello(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_hello(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's HELLO frame, which subscribes to this node's record changes.
 
         The changes resume at the position that the peer gives, if possible, and otherwise start at
@@ -353,15 +357,15 @@ class Replication:
             self._reject_hello(link, now)
             return
         backlog = self.backlog
-        resumed = (
+        is_resumed = (
             hello.recipient_start_epoch == self.outbox.node_start_epoch
             and backlog.oldest_change_position
             <= hello.received_change_position
             <= backlog.next_change_position
         )
-        start = hello.received_change_position if resumed else backlog.next_change_position
+        start = hello.received_change_position if is_resumed else backlog.next_change_position
         link.sender.start_sending(start, now)
-        welcome = Welcome(hello.hello_id, start, resumed)
+        welcome = Welcome(hello.hello_id, start, is_resumed)
         self.outbox.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
     def _incompatibility_reason(self, hello: Hello) -> str:
@@ -392,7 +396,7 @@ class Replication:
                 "node rejected", f"node {link.peer_node_id}: {link.replication_stall_reason}"
             )
 
-    def on_welcome(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_welcome(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's WELCOME frame, which says from which position it will send its changes.
 
         If this node lacks earlier changes, it must fetch them with a snapshot.
@@ -427,24 +431,24 @@ class Replication:
 
     # -- changes from peers ------------------------------------------------------------------------
 
-    def on_change_batch(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_change_batch(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Apply a batch of record changes from a peer (a DATA frame) if it is the next in order.
 
         The batch is acknowledged only after its records have been stored.
         """
-        (after,) = unpack(CHANGE_BATCH_HEADER_STRUCT, frame.body, 0)
+        (start_position,) = unpack(CHANGE_BATCH_HEADER_STRUCT, frame.body, 0)
         records = decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
         self.validate_records(records)
         receiver = link.receiver
         if not receiver.accepts_changes:
             return
-        verdict = receiver.check_batch_order(after, frame.sequence)
-        done = self.apply_records(link, records, wall) if verdict > 0 else 0
-        if verdict < 0 or done == FULL_RECORD_NEEDED:
+        verdict = receiver.check_batch_order(start_position, frame.sequence)
+        applied = self.apply_records(link, records, wall_ms) if verdict > 0 else 0
+        if verdict < 0 or applied == FULL_RECORD_NEEDED:
             link.needs_retransmission = True
             self.outbox.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
-            if not done:
+            if not applied:
                 if receiver.rejected_future_record_version:
                     return  # no ACK, so the peer retransmits it
                 receiver.handle_event(LinkEvent.CHANGES_MISSED)
@@ -456,34 +460,34 @@ class Replication:
         """Validate the records received from a peer before any is stored; raise `BadClusterFrame`
         if one is malformed.
         """
-        forms = self.store.codecs
+        codecs = self.store.codecs
         for table, key, body in records:
-            form = forms.get(table)
-            if form is None or not form.is_valid_key(key) or not form.is_valid_body(body):
+            codec = codecs.get(table)
+            if codec is None or not codec.is_valid_key(key) or not codec.is_valid_body(body):
                 raise BadClusterFrame(f"a corrupt record of table {table}")
 
-    def apply_records(self, link: PeerLink, records: list[ReplicatedRecord], wall: int) -> int:
+    def apply_records(self, link: PeerLink, records: list[ReplicatedRecord], wall_ms: int) -> int:
         """Merge the records received from a peer into the local tables.
 
         On success, return 1 plus the number of records that changed local data. Return 0 if a
         record could not be applied. Return `FULL_RECORD_NEEDED` if the peer sent only the changed
         part of a record and the whole record is needed.
         """
-        forms = self.store.codecs
+        codecs = self.store.codecs
         for table, _, body in records:
-            form = forms[table]
-            newest = form.highest_version(body)
+            codec = codecs[table]
+            version = codec.highest_version(body)
             if not self.version_clock.observe_peer_version(
-                newest, wall
-            ) and not self._is_clock_lead_allowed(link, newest, wall):
-                self._reject_future_record_version(link, newest, wall)
+                version, wall_ms
+            ) and not self._is_clock_lead_allowed(link, version, wall_ms):
+                self._reject_future_record_version(link, version, wall_ms)
                 return 0
         if link.receiver.rejected_future_record_version:
             link.receiver.rejected_future_record_version = 0
             link.replication_stall_reason = ""
         if self.unsupported_tables:
             records = [record for record in records if record[0] not in self.unsupported_tables]
-        cutoffs = self.compute_expiry_cutoffs(wall)
+        cutoffs = self.compute_expiry_cutoffs(wall_ms)
         self.store.prefetch(records)
         self.record_checksums.prefetch_records(records)
         outcome = 1
@@ -504,7 +508,7 @@ class Replication:
             if stored is not None:
                 applied_count += 1
                 self._update_checksums_after_merge(
-                    forms[table], table, key, self.store.body_before_merge, stored
+                    codecs[table], table, key, self.store.body_before_merge, stored
                 )
         if outcome != 1:
             return outcome
@@ -530,7 +534,7 @@ class Replication:
             table, key, codec.live_data_fingerprint, codec.tombstone_fingerprint
         )
 
-    def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall: int) -> bool:
+    def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall_ms: int) -> bool:
         """Return True if a peer's record is acceptable although its timestamp is in the future.
 
         A larger lead is tolerated if the peer's clock is correct now, because the record was then
@@ -540,38 +544,38 @@ class Replication:
         # otherwise its heartbeats do not reach this node
         if link.next_hop_node_id == link.peer_node_id:
             max_lead_ms = self.membership.allowed_clock_lead_ms(link.peer_node_id, max_lead_ms)
-        return (version >> 16) <= wall + max_lead_ms
+        return (version >> 16) <= wall_ms + max_lead_ms
 
-    def _reject_future_record_version(self, link: PeerLink, version: int, wall: int) -> None:
-        lead = (version >> 16) - wall
+    def _reject_future_record_version(self, link: PeerLink, version: int, wall_ms: int) -> None:
+        lead_ms = (version >> 16) - wall_ms
         if not link.receiver.rejected_future_record_version:
-            text = f"node {link.peer_node_id} sends versions {lead} ms ahead of our clock"
+            text = f"node {link.peer_node_id} sends versions {lead_ms} ms ahead of our clock"
             self.outbox.log_event("clock leads", text)
         link.receiver.rejected_future_record_version = version
-        link.replication_stall_reason = f"its versions lead our clock by {lead} ms"
+        link.replication_stall_reason = f"its versions lead our clock by {lead_ms} ms"
         self.outbox.counters["clock_leads"] += 1
 
-    def on_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_ack(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
         """Handle a peer's acknowledgement of replicated changes (a cluster ACK frame).
 
         More changes can then be sent. If the peer reports a gap, the missing changes are sent
         again.
         """
         ack = ReplicationAck.decode(frame.body)
-        sending = link.sender
+        sender = link.sender
         position = frame.sequence
         if (
             ack.recipient_start_epoch != self.outbox.node_start_epoch
-            or not sending.is_sending_changes
+            or not sender.is_sending_changes
             or position > self.backlog.next_change_position
         ):
             return
         credit = min(ack.max_frames_in_flight, self.settings.send_window_frames)
         if not ack.has_missing_changes:
-            sending.on_ack(position, credit, ack.has_all_older_changes, now)
+            sender.on_ack(position, credit, ack.has_all_older_changes, now)
         elif position >= self.backlog.oldest_change_position:
-            sending.is_peer_synced = False  # send no delta records until it is synced again
-            sending.rewind_for_retransmit(position, now)
+            sender.is_peer_synced = False  # send no delta records until it is synced again
+            sender.rewind_for_retransmit(position, now)
         else:
             self._skip_to_newest_change(link, now)
 
@@ -583,7 +587,7 @@ class Replication:
         if not link.is_ack_pending:
             return
         receiver = link.receiver
-        whole = (
+        is_complete = (
             receiver.state == LinkState.FOLLOWING
             and not link.needs_retransmission
             and not self.disabled_tables
@@ -592,20 +596,20 @@ class Replication:
             receiver.peer_start_epoch,
             self.settings.send_window_frames,
             link.needs_retransmission,
-            whole,
+            is_complete,
         )
         self.outbox.send_frame(link, FrameKind.ACK, receiver.applied_change_position, ack.encode())
         link.is_ack_pending = link.needs_retransmission = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
 
-    def compute_expiry_cutoffs(self, wall: int) -> ExpiryCutoffs:
+    def compute_expiry_cutoffs(self, wall_ms: int) -> ExpiryCutoffs:
         """Return the current time and version limits below which replicated records and tombstones
         (deletion markers) count as expired.
         """
-        grace = max((self.replica_expiry_grace_s(peer) for peer in self.link_by_peer), default=0)
+        grace_s = max((self.replica_expiry_grace_s(peer) for peer in self.link_by_peer), default=0)
         return ExpiryCutoffs(
-            self.settings.node, wall // 1000, grace, self.tombstone_cutoff_version(wall)
+            self.settings.node, wall_ms // 1000, grace_s, self.tombstone_cutoff_version(wall_ms)
         )
 
     def replica_expiry_grace_s(self, origin: int) -> int:
@@ -616,7 +620,7 @@ class Replication:
         offset = self.membership.worst_clock_offset_ms(origin)
         return self.settings.timers.replica_expiry_grace_s + (2 * offset + 999) // 1000
 
-    def tombstone_cutoff_version(self, wall: int) -> int:
+    def tombstone_cutoff_version(self, wall_ms: int) -> int:
         """Return the record version below which tombstones (deletion markers) can be dropped.
 
         A tombstone is no longer needed in either of two cases:
@@ -626,18 +630,18 @@ class Replication:
           passed for all frames that were in flight at that moment to arrive.
         """
         timers = self.settings.timers
-        lead = self.settings.max_clock_lead_ms
-        moments = [0]
+        lead_ms = self.settings.max_clock_lead_ms
+        cutoffs_ms = [0]
         if timers.max_record_lifetime_s:
-            moments.append(
-                wall
+            cutoffs_ms.append(
+                wall_ms
                 - 1000 * (timers.max_record_lifetime_s + timers.replica_expiry_grace_s)
-                - 2 * lead
+                - 2 * lead_ms
             )
-        settled = self.fully_replicated_version() >> 16
-        least_s = 0 if self.is_low_on_table_space else timers.min_tombstone_age_s
-        moments.append(min(settled, wall - 1000 * least_s))
-        return max(moments) << 16
+        replicated_ms = self.fully_replicated_version() >> 16
+        min_age_s = 0 if self.is_low_on_table_space else timers.min_tombstone_age_s
+        cutoffs_ms.append(min(replicated_ms, wall_ms - 1000 * min_age_s))
+        return max(cutoffs_ms) << 16
 
     def fully_replicated_version(self) -> int:
         """Return the record version (a timestamp) below which all changes have reached every
@@ -646,12 +650,12 @@ class Replication:
         The value includes a margin for clock skew. Ended dialogs with a lower version can be
         dropped, because no node can still send an older state.
         """
-        stable = self.fully_replicated_until_ms
+        until_ms = self.fully_replicated_until_ms
         for peer in self.membership.peers.values():
-            stable = min(
-                stable,
+            until_ms = min(
+                until_ms,
                 peer.last_heartbeat.fully_replicated_until_ms
                 if peer.last_heartbeat is not None
                 else 0,
             )
-        return max(stable - self.settings.max_clock_lead_ms, 0) << 16
+        return max(until_ms - self.settings.max_clock_lead_ms, 0) << 16

@@ -72,22 +72,22 @@ class ClusterProtocolSettings:
 
     def validate(self) -> list[str]:
         """Validate the settings and return one message per error."""
-        wrong = []
+        errors = []
         if not all(0 < node <= bounds.MAX_NODE_ID for node in (self.node, *self.peers)):
-            wrong.append(f"cluster {self.cluster}: a node id is from 1 to {bounds.MAX_NODE_ID}")
+            errors.append(f"cluster {self.cluster}: a node id is from 1 to {bounds.MAX_NODE_ID}")
         if self.node in self.peers:
-            wrong.append(f"cluster {self.cluster}: node {self.node} is its own peer")
+            errors.append(f"cluster {self.cluster}: node {self.node} is its own peer")
         if len(set(self.peers)) < len(self.peers) or len(self.peers) >= bounds.MAX_CLUSTER_NODES:
-            wrong.append(
+            errors.append(
                 f"cluster {self.cluster}: at most {bounds.MAX_CLUSTER_NODES - 1} peers, each once"
             )
         if len(self.tags) > bounds.MAX_SHARING_TAGS:
-            wrong.append(
+            errors.append(
                 f"cluster {self.cluster}: more than {bounds.MAX_SHARING_TAGS} sharing tags"
             )
         if any(not 0 < len(tag.encode()) <= bounds.MAX_SHARING_TAG_BYTES for tag in self.tags):
-            wrong.append(f"cluster {self.cluster}: a sharing tag's name is too long or empty")
-        return wrong
+            errors.append(f"cluster {self.cluster}: a sharing tag's name is too long or empty")
+        return errors
 
 
 def make_secret_fingerprint(secret: bytes, cluster: int) -> bytes:

@@ -41,17 +41,19 @@ def clusterer_list_topology(cluster: Cluster, now: int) -> StatusDict:
         {
             "node_id": cluster.settings.node,
             "Neighbours": [
-                node for node, mutual in cluster.membership.list_live_peers(now) if mutual
+                node for node, is_two_way in cluster.membership.list_live_peers(now) if is_two_way
             ],
         }
     ]
-    for peer, known in cluster.membership.peers.items():
-        heard = (
-            known.last_heartbeat.live_peers
-            if known.last_heartbeat and cluster.membership.is_peer_alive(peer, now)
+    for peer, peer_state in cluster.membership.peers.items():
+        neighbours = (
+            peer_state.last_heartbeat.live_peers
+            if peer_state.last_heartbeat and cluster.membership.is_peer_alive(peer, now)
             else ()
         )
-        nodes.append({"node_id": peer, "Neighbours": [node for node, mutual in heard if mutual]})
+        nodes.append(
+            {"node_id": peer, "Neighbours": [node for node, is_two_way in neighbours if is_two_way]}
+        )
     return {"cluster_id": cluster.settings.cluster, "Nodes": nodes}
 
 
@@ -95,9 +97,9 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
     was received.
     """
     replication, links = cluster.replication, cluster.link_by_peer
-    last = dict(cluster.anti_entropy.last_snapshot_summary)
-    if last:
-        last["seconds_ago"] = (now - last.pop("at")) // 1000
+    last_snapshot = dict(cluster.anti_entropy.last_snapshot_summary)
+    if last_snapshot:
+        last_snapshot["seconds_ago"] = (now - last_snapshot.pop("at")) // 1000
     return {
         "cluster_id": cluster.settings.cluster,
         "node_id": cluster.settings.node,
@@ -110,32 +112,34 @@ def cluster_status(cluster: Cluster, now: int) -> StatusDict:
         "records": replication.record_checksums.live_record_count,
         "tombstones": replication.record_checksums.tombstone_record_count,
         "digest": f"{replication.record_checksums.root_digest:016x}",
-        "last_repair": last,
+        "last_repair": last_snapshot,
         "frames": dict(sorted(cluster.outbox.counters.items())),
         "peers": [_peer_status(cluster, link, now) for link in links.values()],
     }
 
 
 def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
-    known = cluster.membership.peers[link.peer_node_id]
+    peer_state = cluster.membership.peers[link.peer_node_id]
     receiver = link.receiver
-    sending = link.sender
-    peer_position = known.last_heartbeat.latest_change_position if known.last_heartbeat else 0
+    sender = link.sender
+    peer_position = (
+        peer_state.last_heartbeat.latest_change_position if peer_state.last_heartbeat else 0
+    )
     return {
         "node_id": link.peer_node_id,
         "state": receiver.state.name.lower(),
         "next_hop": link.next_hop_node_id,
-        "heard_ms_ago": now - known.last_seen_at if known.last_heartbeat else None,
-        "clock_offset_ms": known.clock_offset_ms,
+        "heard_ms_ago": now - peer_state.last_seen_at if peer_state.last_heartbeat else None,
+        "clock_offset_ms": peer_state.clock_offset_ms,
         # The peer's changes not yet applied here, and local changes that it has not acknowledged.
         "behind": max(0, peer_position - receiver.applied_change_position)
         if receiver.state > LinkState.DOWN
         else None,
         "it_is_behind": cluster.replication.backlog.next_change_position
-        - sending.acked_backlog_position
-        if sending.is_sending_changes
+        - sender.acked_backlog_position
+        if sender.is_sending_changes
         else None,
-        "lag_ms": sending.ack_wait_ms(now),
+        "lag_ms": sender.ack_wait_ms(now),
         "equal_ms_ago": now - link.checksums_matched_at if link.checksums_matched_at >= 0 else None,
         "trouble": link.replication_stall_reason,
     }

@@ -8,7 +8,9 @@ cdef Py_ssize_t _MAX_BATCH_RECORDS, _MAX_SNAPSHOT_FRAME_BYTES
 
 @cython.locals(total="unsigned long long", table="unsigned int", key=bytes, body=bytes)
 cpdef unsigned long long snapshot_checksum(list records) except? 0
-@cython.locals(found=list, p="const unsigned char *", record=tuple, table="unsigned int", key=bytes)
+@cython.locals(
+    selected=list, p="const unsigned char *", record=tuple, table="unsigned int", key=bytes
+)
 cpdef list _filter_by_bucket(list records, bytes bucket_mask)
-@cython.locals(size=Py_ssize_t, taken=Py_ssize_t, key=bytes, body=bytes)
+@cython.locals(size=Py_ssize_t, count=Py_ssize_t, key=bytes, body=bytes)
 cpdef Py_ssize_t count_records_fitting_frame(list records) except -1

@@ -75,25 +75,25 @@ def _filter_by_bucket(
     `bucket_mask` has one byte per bucket, which is 1 if the peer's checksum differs from the local
     one.
     """
-    found: list[ReplicatedRecord] = []
+    selected: list[ReplicatedRecord] = []
     p = bucket_mask
     for record in records:
         table, key, _ = record
         if p[digest_bucket_index(table, key)]:
-            found.append(record)
-    return found
+            selected.append(record)
+    return selected
 
 
 def count_records_fitting_frame(records: list[ReplicatedRecord]) -> int:
     """Return how many records from the start of `records` fit into one snapshot frame."""
     size = 0
-    taken = 0
+    count = 0
     for _, key, body in records:
         size += len(key) + len(body)
-        taken += 1
-        if size >= _MAX_SNAPSHOT_FRAME_BYTES or taken == _MAX_BATCH_RECORDS:
+        count += 1
+        if size >= _MAX_SNAPSHOT_FRAME_BYTES or count == _MAX_BATCH_RECORDS:
             break
-    return taken
+    return count
 
 
 @dataclass(slots=True)
@@ -166,12 +166,12 @@ class OutgoingSnapshot:
 
         At most `window` frames may be unacknowledged at a time.
         """
-        fresh: list[tuple[int, bytes]] = []
+        frames: list[tuple[int, bytes]] = []
         scans = 0
         while (
             self.end_message is None
             and len(self.frames_in_flight) < window
-            and len(fresh) < MAX_FRAMES_PER_LOOP_PASS
+            and len(frames) < MAX_FRAMES_PER_LOOP_PASS
             and scans < MAX_SCANS_PER_LOOP_PASS
         ):
             if not self.is_scan_finished and count_records_fitting_frame(
@@ -180,12 +180,12 @@ class OutgoingSnapshot:
                 self._scan_next_records(store)
                 scans += 1
             elif self.unsent_records:
-                fresh.append(self.build_frame())
+                frames.append(self.build_frame())
             else:
                 self.end_message = SnapshotEnd(
                     self.request_id, self.record_count, self.records_checksum
                 )
-        return fresh
+        return frames
 
     def _scan_next_records(self, store: ReplicatedTables) -> None:
         records, self.scan_cursor = store.scan_records(self.scan_cursor, RECORDS_PER_SNAPSHOT_SCAN)
@@ -196,15 +196,15 @@ class OutgoingSnapshot:
 
     def build_frame(self) -> tuple[int, bytes]:
         """Build the next snapshot frame from the records scanned so far."""
-        taken = count_records_fitting_frame(self.unsent_records)
-        records = self.unsent_records[:taken]
-        del self.unsent_records[:taken]
+        count = count_records_fitting_frame(self.unsent_records)
+        records = self.unsent_records[:count]
+        del self.unsent_records[:count]
         frame = (
             self.next_frame_number,
             encode_records(SNAPSHOT_HEADER_STRUCT.pack(self.request_id), records),
         )
         self.next_frame_number += 1
-        self.record_count += taken
+        self.record_count += count
         self.records_checksum = (self.records_checksum + snapshot_checksum(records)) & _U64_MASK
         self.frames_in_flight.append(frame)
         return frame
@@ -237,11 +237,11 @@ def choose_snapshot_source(
 
     Any other node chooses among the peers with which it is due to compare its data.
     """
-    donors = (
+    candidates = (
         sorted(synced_peers) if not has_baseline and synced_peers else sorted(peers_due_for_sync)
     )
-    if not donors:
+    if not candidates:
         return 0
-    start = node % len(donors)
-    order = donors[start:] + donors[:start]
-    return min(order, key=lambda peer: snapshot_count_by_peer.get(peer, 0))
+    start = node % len(candidates)
+    rotated = candidates[start:] + candidates[:start]
+    return min(rotated, key=lambda peer: snapshot_count_by_peer.get(peer, 0))

@@ -61,13 +61,13 @@ class SharingTags:
         """Return this node's state for a sharing tag as in OpenSIPS: "active" or "backup"."""
         return SHARING_TAG_ACTIVE if self.is_active(name) else SHARING_TAG_BACKUP
 
-    def activate(self, name: str, wall: int) -> int:
+    def activate(self, name: str, wall_ms: int) -> int:
         """Make this node active for a sharing tag.
 
         Return the tag's new epoch, a number that increases with every change so that the latest
         activation wins on all nodes.
         """
-        return self._set_active_node(name, wall, self.local_node_id)
+        return self._set_active_node(name, wall_ms, self.local_node_id)
 
     def restore_saved_state(self, name: str, epoch: int, active_node: int) -> None:
         """Restore a sharing tag's saved state after the clusterer process restarts.
@@ -78,40 +78,40 @@ class SharingTags:
         if name in self._tags and self.is_newer_epoch(epoch, self._tags[name].activation_epoch):
             self._tags[name] = SharingTagState(epoch, active_node)
 
-    def deactivate(self, name: str, wall: int) -> int:
+    def deactivate(self, name: str, wall_ms: int) -> int:
         """Release a sharing tag after losing the virtual IP, and return the tag's epoch.
 
         No node is active until one is activated. Nothing changes if this node was not active.
         """
         return (
-            self._set_active_node(name, wall, 0)
+            self._set_active_node(name, wall_ms, 0)
             if self.is_active(name)
             else self._tags[name].activation_epoch
         )
 
-    def _set_active_node(self, name: str, wall: int, active_node: int) -> int:
-        commit_stamp = max(wall, (self._tags[name].activation_epoch >> EPOCH_NODE_ID_BITS) + 1)
+    def _set_active_node(self, name: str, wall_ms: int, active_node: int) -> int:
+        epoch_ms = max(wall_ms, (self._tags[name].activation_epoch >> EPOCH_NODE_ID_BITS) + 1)
         self._tags[name] = SharingTagState(
-            commit_stamp << EPOCH_NODE_ID_BITS | self.local_node_id, active_node
+            epoch_ms << EPOCH_NODE_ID_BITS | self.local_node_id, active_node
         )
         return self._tags[name].activation_epoch
 
     def on_peer_tag_state(
-        self, name: str, epoch: int, active_node: int, wall: int, lead_ms: int = 0
+        self, name: str, epoch: int, active_node: int, wall_ms: int, lead_ms: int = 0
     ) -> bool:
         """Adopt a sharing tag's state from a peer's heartbeat if it is newer than ours.
 
         Return True if the local state changed.
 
         `epoch` contains a timestamp. The state is ignored if that timestamp is more than
-        `max_clock_lead_ms` ahead of the wall clock time `wall`. If `lead_ms` is larger, it is the
-        limit instead.
+        `max_clock_lead_ms` ahead of the wall clock time `wall_ms`. If `lead_ms` is larger, it is
+        the limit instead.
         """
         tag = self._tags.get(name)
         if tag is None or not self.is_newer_epoch(epoch, tag.activation_epoch):
             return False
-        latest = wall + max(self.max_clock_lead_ms, lead_ms)
-        if epoch >> EPOCH_NODE_ID_BITS > latest or active_node not in (
+        max_epoch_ms = wall_ms + max(self.max_clock_lead_ms, lead_ms)
+        if epoch >> EPOCH_NODE_ID_BITS > max_epoch_ms or active_node not in (
             0,
             epoch & EPOCH_NODE_ID_MASK,
         ):
@@ -119,7 +119,7 @@ class SharingTags:
         self._tags[name] = SharingTagState(epoch, active_node)
         if active_node == self.local_node_id:
             # This node held the tag before it restarted and has not been activated since.
-            self._set_active_node(name, wall, 0)
+            self._set_active_node(name, wall_ms, 0)
         return True
 
     def is_newer_epoch(self, epoch: int, known_epoch: int) -> bool:

@@ -72,7 +72,9 @@ def row_checksum(column_names: Sequence[str], row: Sequence[Any]) -> int:
     under a newer schema with additional columns.
     """
     assignments = [
-        f"{n}={v}" for n, v in zip(column_names, row, strict=True) if v is not None and v != ""
+        f"{name}={value}"
+        for name, value in zip(column_names, row, strict=True)
+        if value is not None and value != ""
     ]
     return _hash_text("\x1f".join(assignments))
 
@@ -123,9 +125,9 @@ class ProvisionedRecordIndex:
         """Store a provisioned record's version and checksums, and update the checksum of its
         bucket.
         """
-        former = self.tables[table].get(record_id)
-        if former is not None:
-            self._xor_into_bucket_checksum(record_id, former.origin_node_checksum)
+        previous = self.tables[table].get(record_id)
+        if previous is not None:
+            self._xor_into_bucket_checksum(record_id, previous.origin_node_checksum)
         self._xor_into_bucket_checksum(record_id, state.origin_node_checksum)
         self.tables[table][record_id] = state
 
@@ -162,9 +164,9 @@ class ProvisionedRecordIndex:
         The comparison starts at the bucket `first_bucket`.
         """
         return (
-            n
-            for n in range(first_bucket, SYNC_BUCKET_COUNT)
-            if self.bucket_checksums[n] != peer_checksums[n]
+            bucket
+            for bucket in range(first_bucket, SYNC_BUCKET_COUNT)
+            if self.bucket_checksums[bucket] != peer_checksums[bucket]
         )
 
     def changed_record_ids(
@@ -177,10 +179,10 @@ class ProvisionedRecordIndex:
         """
         states = self.tables[table]
         return [
-            number
-            for number in record_ids
-            if checksums.get(number, 0)
-            != (states[number].local_database_checksum if number in states else 0)
+            record_id
+            for record_id in record_ids
+            if checksums.get(record_id, 0)
+            != (states[record_id].local_database_checksum if record_id in states else 0)
         ]
 
 

@@ -98,10 +98,10 @@ def decode_storage_query(data: bytes) -> StorageQuery:
     """Parse a storage query. Raise ValueError if the message is truncated."""
     try:
         fields, _ = _decode_fields(data, _QUERY_HEADER_STRUCT.size)
-        kind, sender, number = _QUERY_HEADER_STRUCT.unpack_from(data)
+        kind, sender, query_id = _QUERY_HEADER_STRUCT.unpack_from(data)
     except struct.error:
         raise ValueError("truncated query") from None
-    return StorageQuery(kind, sender, number, fields)
+    return StorageQuery(kind, sender, query_id, fields)
 
 
 def encode_result_part(part: QueryResultPart) -> bytes:
@@ -113,7 +113,7 @@ def encode_result_part(part: QueryResultPart) -> bytes:
 def decode_result_part(data: bytes) -> QueryResultPart:
     """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
-        number, status, has_more = _RESULT_HEADER_STRUCT.unpack_from(data)
+        query_id, status, has_more = _RESULT_HEADER_STRUCT.unpack_from(data)
         rows: list[FieldValues] = []
         offset = _RESULT_HEADER_STRUCT.size
         while offset < len(data):
@@ -121,7 +121,7 @@ def decode_result_part(data: bytes) -> QueryResultPart:
             rows.append(fields)
     except struct.error:
         raise ValueError("truncated query result") from None
-    return QueryResultPart(number, status, bool(has_more), rows)
+    return QueryResultPart(query_id, status, bool(has_more), rows)
 
 
 def _encode_rows(header: bytes, rows: list[FieldValues]) -> bytes:

@@ -118,24 +118,28 @@ def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyn
     payload.
     """
     try:
-        kind, mark = _MESSAGE_HEADER_STRUCT.unpack_from(data)
+        kind, root_digest = _MESSAGE_HEADER_STRUCT.unpack_from(data)
         if kind == ROOT_HASH_ANNOUNCEMENT:
-            return kind, mark, _ROOT_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0]
+            return (
+                kind,
+                root_digest,
+                _ROOT_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0],
+            )
         if kind == ROW_SYNC_REQUEST:
-            (first,) = _BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
+            (first_bucket,) = _BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
             offset = _MESSAGE_HEADER_STRUCT.size + _BUCKET_INDEX_STRUCT.size
-            sums = array("Q", data[offset : offset + 8 * SYNC_BUCKET_COUNT])
-            if len(sums) != SYNC_BUCKET_COUNT:
+            checksums = array("Q", data[offset : offset + 8 * SYNC_BUCKET_COUNT])
+            if len(checksums) != SYNC_BUCKET_COUNT:
                 raise ValueError("truncated query")
-            return kind, mark, (first, _swap_if_big_endian(sums))
+            return kind, root_digest, (first_bucket, _swap_if_big_endian(checksums))
         if kind == ROW_SYNC_RESPONSE:
             return (
                 kind,
-                mark,
+                root_digest,
                 _parse_sync_response(orjson.loads(data[_MESSAGE_HEADER_STRUCT.size :])),
             )
-    except (error, AttributeError, KeyError, TypeError) as wrong:
-        raise ValueError(f"invalid table replication message: {wrong}") from None
+    except (error, AttributeError, KeyError, TypeError) as exception:
+        raise ValueError(f"invalid table replication message: {exception}") from None
     raise ValueError(f"unknown table replication message type {kind}")
 
 
@@ -146,10 +150,14 @@ def _parse_sync_response(document: dict[str, Any]) -> RowSyncResponse:
     records = []
     for table, key, version, checksum, rows in document["rows"]:
         width = len(columns[table])
-        numbers = all(
+        has_valid_numbers = all(
             isinstance(item, int) and 0 <= item <= MAX_BIGINT for item in (version, checksum)
         )
-        if not numbers or any(len(row) != width for row in rows) or bool(checksum) != bool(rows):
+        if (
+            not has_valid_numbers
+            or any(len(row) != width for row in rows)
+            or bool(checksum) != bool(rows)
+        ):
             raise ValueError("inconsistent record")
         records.append(
             ProvisionedRecord(table, [str(item) for item in key], version, checksum, rows)

@@ -72,10 +72,10 @@ class VersionColumn(NamedTuple):
 
         The result compares by character code rather than by locale.
         """
-        found = f"substr({row}{self.column}, {self.version_prefix_length + 1}, 16)"
+        version_text = f"substr({row}{self.column}, {self.version_prefix_length + 1}, 16)"
         if dialect == POSTGRESQL and isinstance(self.version_prefix, str):
-            return f'{found} COLLATE "C"'
-        return found
+            return f'{version_text} COLLATE "C"'
+        return version_text
 
 
 LOCATION_VERSION_COLUMN: Final = VersionColumn(schema.location, "kv_store", KV_STORE_PREFIX)
@@ -90,7 +90,7 @@ UPSERT_INSERT_BY_DIALECT: Final[dict[str, Callable[[Table], sqlite.Insert | post
 
 def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
-    table, column, begins = (
+    table, column, prefix_length = (
         version_column.table,
         version_column.column,
         version_column.version_prefix_length,
@@ -102,7 +102,7 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
         new, old = insert.excluded, f"{table.name}."
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
-            f"substr({old}{column}, 1, {begins}) {differs} "
+            f"substr({old}{column}, 1, {prefix_length}) {differs} "
             f"{version_column.sql_literal('', dialect, True)} OR "
             f"{version_column.version_sql(dialect, old)} <= "
             f"{version_column.version_sql(dialect, 'excluded.')} OR "
@@ -114,7 +114,7 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     insert_mysql = mysql.insert(table)
     # Assignments take effect from left to right, so the version column must come last.
     names.sort(key=lambda name: name == column)
-    end = begins + 16
+    end = prefix_length + 16
     old = table.name  # with MySQL 8, SQLAlchemy gives the new row an alias
     # Binary comparison is much faster than collated comparison. NULL does not count as newer.
     is_newer = (
@@ -146,14 +146,14 @@ def update_refreshed_contact(dialect: str) -> TextClause:
             f"kv_store = :now || substr(kv_store, {end + 1}) "
             f"WHERE contact_id = :identity AND substr(kv_store, 1, {end}) = :known"
         )
-    same = f"LEFT(kv_store,{end})=CAST(VALUES(contact) AS BINARY)"
+    is_same = f"LEFT(kv_store,{end})=CAST(VALUES(contact) AS BINARY)"
     values = {
         "expires": "VALUES(expires)",
         "cseq": "VALUES(cseq)",
         "last_modified": "VALUES(last_modified)",
         "kv_store": f"CONCAT(VALUES(kv_store),SUBSTR(kv_store,{end + 1}))",
     }
-    changes = ",".join(f"{name}=IF({same},{value},{name})" for name, value in values.items())
+    changes = ",".join(f"{name}=IF({is_same},{value},{name})" for name, value in values.items())
     return text(
         f"INSERT INTO location (contact_id, contact, {', '.join(values)}) "
         "VALUES (:identity, :known, :expires, :cseq, :modified, :now) "
@@ -165,19 +165,21 @@ def update_refreshed_contact(dialect: str) -> TextClause:
 def delete_unless_newer(version_column: VersionColumn, dialect: str) -> Delete:
     """Build a DELETE that removes a row only if its version is not newer than the expected one.
 
-    The expected version is the bound parameter `known`, as 16 hex digits.
+    The expected version is the bound parameter `known_version`, as 16 hex digits.
     """
     (key,) = version_column.table.primary_key.columns
-    known: BindParameter[Any] = bindparam("known")
-    ours: BindParameter[Any] = bindparam("ours", version_column.version_prefix)
+    known_version: BindParameter[Any] = bindparam("known")
+    own_prefix: BindParameter[Any] = bindparam("ours", version_column.version_prefix)
     condition = (
         f"({version_column.column} IS NULL "
         f"OR substr({version_column.column}, 1, {version_column.version_prefix_length}) <> :ours "
         f"OR {version_column.version_sql(dialect)} <= :known "
         f"OR {version_column.invalid_version_sql(dialect)})"
     )
-    chosen = key == bindparam("identity")
-    return delete(version_column.table).where(chosen, text(condition).bindparams(known, ours))
+    key_matches = key == bindparam("identity")
+    return delete(version_column.table).where(
+        key_matches, text(condition).bindparams(known_version, own_prefix)
+    )
 
 
 def select_page(table: Table, limit: int = ROWS_PER_PAGE) -> Select[Any]:
@@ -189,8 +191,8 @@ def select_page(table: Table, limit: int = ROWS_PER_PAGE) -> Select[Any]:
 def select_user_contacts(lock: bool) -> Select[Any]:
     """Build a SELECT for one user's `location` rows, with FOR UPDATE if `lock` is set."""
     table = schema.location
-    chosen = select(table).where(table.c.username == bindparam("username"))
-    return chosen.with_for_update() if lock else chosen
+    query = select(table).where(table.c.username == bindparam("username"))
+    return query.with_for_update() if lock else query
 
 
 def select_contacts_of_users(usernames: Iterable[str]) -> Select[Any]:
@@ -211,12 +213,14 @@ def select_any_opensips_contact() -> Select[Any]:
     Manually inserted rows have no modification time and do not match.
     """
     table = schema.location.c
-    theirs = (
+    opensips_conditions = (
         table.kv_store.is_(None),
         ~table.kv_store.startswith(KV_STORE_PREFIX, autoescape=True),
     )
-    had_time = table.last_modified > literal(schema.NEVER_MODIFIED_TIMESTAMP, schema.DATETIME_TYPE)
-    return select(table.contact_id).where(or_(*theirs), had_time).limit(1)
+    has_modified_time = table.last_modified > literal(
+        schema.NEVER_MODIFIED_TIMESTAMP, schema.DATETIME_TYPE
+    )
+    return select(table.contact_id).where(or_(*opensips_conditions), has_modified_time).limit(1)
 
 
 def select_expired_contacts() -> Select[Any]:
@@ -228,8 +232,8 @@ def select_expired_contacts() -> Select[Any]:
 def delete_expired_contact() -> Delete:
     """Build a DELETE for an expired `location` row, unless it was refreshed meanwhile."""
     table = schema.location.c
-    chosen = (table.contact_id == bindparam("identity"), table.expires > 0)
-    return delete(schema.location).where(*chosen, table.expires < bindparam("now"))
+    conditions = (table.contact_id == bindparam("identity"), table.expires > 0)
+    return delete(schema.location).where(*conditions, table.expires < bindparam("now"))
 
 
 def upsert_tombstone(dialect: str) -> Insert:
@@ -255,9 +259,9 @@ def upsert_tombstone(dialect: str) -> Insert:
 
 def select_tombstones() -> Select[Any]:
     """Build a SELECT for the tombstones written at or after `since` (database time)."""
-    notes = schema.removed_contacts.c
-    columns = (notes.id, notes.aor, notes.record, notes.version)
-    return select(*columns).where(notes.noted_at >= bindparam("since"))
+    tombstone = schema.removed_contacts.c
+    columns = (tombstone.id, tombstone.aor, tombstone.record, tombstone.version)
+    return select(*columns).where(tombstone.noted_at >= bindparam("since"))
 
 
 def delete_old_tombstones() -> Delete:
