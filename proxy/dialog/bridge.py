@@ -52,23 +52,25 @@ class StoredFields:
 
     def encode(self) -> bytes:
         """Serialize the fields as name/value pairs, omitting empty ones."""
-        found = []
+        pairs = []
         for field in fields(self):
             value = getattr(self, field.name)
             text = value if isinstance(value, bytes) else b"%d" % value
             if value:
-                found.append((self.STORED_NAME_BY_FIELD.get(field.name, field.name).encode(), text))
-        return encode_pairs(found)
+                pairs.append((self.STORED_NAME_BY_FIELD.get(field.name, field.name).encode(), text))
+        return encode_pairs(pairs)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
-        known = {cls.STORED_NAME_BY_FIELD.get(item.name, item.name): item for item in fields(cls)}
-        found: dict[str, Any] = {}
+        field_by_name = {
+            cls.STORED_NAME_BY_FIELD.get(item.name, item.name): item for item in fields(cls)
+        }
+        values: dict[str, Any] = {}
         for key, value in decode_pairs(data):
-            if field := known.get(key.decode("ascii", "replace")):
-                found[field.name] = value if field.type == "bytes" else int(value)
-        return cls(**found)
+            if field := field_by_name.get(key.decode("ascii", "replace")):
+                values[field.name] = value if field.type == "bytes" else int(value)
+        return cls(**values)
 
 
 @dataclass(slots=True)
@@ -317,20 +319,20 @@ def read_extension_field(payload: bytes, name: bytes) -> bytes:
 
 def read_bridge(payload: bytes) -> Bridge | None:
     """Return the bridge state of an encoded dialog record; None if no party has left the call."""
-    found = read_extension_field(payload, b"joined")
-    return Bridge.decode(found) if found else None
+    encoded = read_extension_field(payload, b"joined")
+    return Bridge.decode(encoded) if encoded else None
 
 
 def read_transfer_state(payload: bytes) -> TransferState | None:
     """Return the transfer in progress in an encoded record, or None."""
-    found = read_extension_field(payload, b"plan")
-    return TransferState.decode(found) if found else None
+    encoded = read_extension_field(payload, b"plan")
+    return TransferState.decode(encoded) if encoded else None
 
 
 def read_parking_state(payload: bytes) -> ParkingState | None:
     """Return the parking state of an encoded record, or None if it has none."""
-    found = read_extension_field(payload, b"parked")
-    return ParkingState.decode(found) if found else None
+    encoded = read_extension_field(payload, b"parked")
+    return ParkingState.decode(encoded) if encoded else None
 
 
 def is_leg_answered_by_server(record: DialogRecord, leg: Leg) -> bool:
@@ -438,10 +440,14 @@ def last_received_cseq(leg: Leg, from_caller: bool) -> int:
 
 def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     """Return the highest CSeq sent to one party, whether forwarded or locally generated."""
-    last, generated, since = leg.caller_cseq, leg.generated_cseq, leg.cseq_shift_base
+    last_cseq, generated, shift_base = leg.caller_cseq, leg.generated_cseq, leg.cseq_shift_base
     if to_caller:
-        last, generated, since = leg.cseq, leg.caller_generated_cseq, leg.caller_cseq_shift_base
-    return generated + max(last - since, 0) if generated else last
+        last_cseq, generated, shift_base = (
+            leg.cseq,
+            leg.caller_generated_cseq,
+            leg.caller_cseq_shift_base,
+        )
+    return generated + max(last_cseq - shift_base, 0) if generated else last_cseq
 
 
 def rebase_cseq(leg: Leg, to_caller: bool, last_sent_cseq: int, peer_cseq: int) -> None:

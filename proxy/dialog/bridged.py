@@ -14,11 +14,11 @@ def bridged_dialog(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
     end = None if bridge is None else bridge.bridged_endpoint
     if end is None:
         return None
-    found = tracker.get_dialog(end.dialog_key)
-    if found is None or found.did != end.dialog_id:
+    partner = tracker.get_dialog(end.dialog_key)
+    if partner is None or partner.did != end.dialog_id:
         return None
-    leg = find_leg_offset(found.encoded_record, end.callee_tag)
+    leg = find_leg_offset(partner.encoded_record, end.callee_tag)
     if leg < 0:
         return None
-    found.callee_leg_offset, found.from_caller = leg, end.is_caller
-    return found
+    partner.callee_leg_offset, partner.from_caller = leg, end.is_caller
+    return partner

@@ -27,19 +27,19 @@ cdef BytesBuilder _cdr_buffer
 
 @cython.locals(line=BytesBuilder, leg=Py_ssize_t)
 cpdef bytes format_cdr(bytes key, bytes payload, tuple variables)
-@cython.locals(p="const unsigned char *", k="const unsigned char *", line=BytesBuilder,
+@cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", line=BytesBuilder,
                tag_at=Py_ssize_t, tag_end=Py_ssize_t, account=bytes, forwarder=bytes, source=bytes,
                bridge=bytes, destination=bytes)
 cdef int _add_party_fields(bytes key, bytes payload, Py_ssize_t leg_offset) except -1
-@cython.locals(p="const unsigned char *", answered="unsigned long long", start="long long",
-               answer="long long", end="long long")
+@cython.locals(p="const unsigned char *", answered_ms="unsigned long long", start="long long",
+               answer_time_ms="long long", end="long long")
 cdef int _add_time_fields(bytes payload) except -1
 @cython.locals(
     p="const unsigned char *", is_answered=bint, reason="unsigned int", rejected_by=bytes,
     is_local=bint,
 )
 cdef int _add_outcome_fields(bytes payload) except -1
-@cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, found=bytes,
+@cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, variable=bytes,
                index=Py_ssize_t)
 cdef int _add_profiles_and_variables(bytes payload, tuple variables) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
@@ -48,12 +48,14 @@ cdef int _add_optional_fields(bytes payload, Py_ssize_t leg_offset) except -1
 cdef bytes _media_stats_field(bytes statistics)
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
 cdef int _add_other_answered_legs(bytes payload, Py_ssize_t main_leg_offset) except -1
-@cython.locals(p="const unsigned char *", found=Py_ssize_t, last=Py_ssize_t, leg=Py_ssize_t,
-               answered="unsigned long long")
+@cython.locals(
+    p="const unsigned char *", answering_leg=Py_ssize_t, last_leg=Py_ssize_t, leg=Py_ssize_t,
+    answered_ms="unsigned long long",
+)
 cdef Py_ssize_t _find_answering_leg_offset(bytes payload) except -1
 @cython.locals(p="const unsigned char *", end=Py_ssize_t)
 cdef bytes _host_of_address(bytes source)
-@cython.locals(p="const unsigned char *", plain="const unsigned char *", line=BytesBuilder,
+@cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,
                index=Py_ssize_t)
 cdef int _add_json_string(bytes prefix, bytes text) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")

@@ -99,7 +99,7 @@ def format_cdr(key: bytes, payload: bytes, variables: tuple[bytes, ...]) -> byte
 
 def _add_party_fields(key: bytes, payload: bytes, leg_offset: int) -> int:
     """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
-    p, k, line = payload, key, _cdr_buffer
+    p, key_bytes, line = payload, key, _cdr_buffer
     line.add(b'{"did":"')
     _add_hex_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
     line.add(b".")
@@ -108,12 +108,12 @@ def _add_party_fields(key: bytes, payload: bytes, leg_offset: int) -> int:
     _add_hex_number(get_u64(p, DIALOG_ID_OFFSET))
     line.add(b'","node":')
     line.add_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
-    tag_at = find_byte(k, 0, len(key), 0) + 1
-    tag_end = find_byte(k, tag_at, len(key), 0)
-    _add_json_string(b',"call_id":', k[: tag_at - 1] if tag_at else key)
+    tag_at = find_byte(key_bytes, 0, len(key), 0) + 1
+    tag_end = find_byte(key_bytes, tag_at, len(key), 0)
+    _add_json_string(b',"call_id":', key_bytes[: tag_at - 1] if tag_at else key)
     _add_json_string(
         b',"caller_tag":',
-        k[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES,
+        key_bytes[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES,
     )
     _add_json_string(
         b',"callee_tag":',
@@ -147,21 +147,21 @@ def _add_time_fields(payload: bytes) -> int:
     (clock_steps.py).
     """
     p = payload
-    answered = get_u64(p, ANSWERED_MS_OFFSET)
+    answered_ms = get_u64(p, ANSWERED_MS_OFFSET)
     _add_seconds(b',"start":', get_u64(p, CREATED_MS_OFFSET))
-    _add_time_or_null(b',"answer":', answered)
+    _add_time_or_null(b',"answer":', answered_ms)
     _add_seconds(b',"end":', get_u64(p, ENDED_MS_OFFSET))
     start, end = (
         read_time_without_clock_step(payload, CREATED_MS_OFFSET, CLOCK_STEP_AT_START_FIELD),
         read_time_without_clock_step(payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD),
     )
-    answer = (
+    answer_time_ms = (
         read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD)
-        if answered
+        if answered_ms
         else end
     )
-    _add_seconds(b',"setup_time":', answer - start if answer > start else 0)
-    return _add_seconds(b',"duration":', end - answer if end > answer else 0)
+    _add_seconds(b',"setup_time":', answer_time_ms - start if answer_time_ms > start else 0)
+    return _add_seconds(b',"duration":', end - answer_time_ms if end > answer_time_ms else 0)
 
 
 def _add_outcome_fields(payload: bytes) -> int:
@@ -202,10 +202,10 @@ def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) ->
     separator = EMPTY_BYTES
     for index in range(len(variables)):
         name = variables[index]
-        found = find_pair_value(read_dialog_string(payload, VARIABLES_INDEX), name)
-        if found is not None and variables.index(name) == index:
+        variable = find_pair_value(read_dialog_string(payload, VARIABLES_INDEX), name)
+        if variable is not None and variables.index(name) == index:
             _add_json_string(separator, name)
-            _add_json_string(b":", found)
+            _add_json_string(b":", variable)
             separator = b","
     return line.add(b"}")
 
@@ -273,15 +273,17 @@ def _find_answering_leg_offset(payload: bytes) -> int:
     return that of the last leg, or 0 if there are no legs.
     """
     p = payload
-    found = last = 0
+    answering_leg = last_leg = 0
     leg = RECORD_HEADER_BYTES
     while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
-        answered = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
-        if answered and (not found or answered < get_u64(p, found + LEG_ANSWERED_MS_OFFSET)):
-            found = leg
-        last = leg
+        answered_ms = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
+        if answered_ms and (
+            not answering_leg or answered_ms < get_u64(p, answering_leg + LEG_ANSWERED_MS_OFFSET)
+        ):
+            answering_leg = leg
+        last_leg = leg
         leg += LEG_HEADER_BYTES
-    return found or last
+    return answering_leg or last_leg
 
 
 def _host_of_address(source: bytes) -> bytes:
@@ -298,10 +300,10 @@ def _host_of_address(source: bytes) -> bytes:
 
 def _add_json_string(prefix: bytes, text: bytes) -> int:
     """Append `prefix`, and then `text` as a JSON string, to the CDR being built."""
-    p, plain, line = text, IS_PLAIN_JSON_BYTE, _cdr_buffer
+    p, is_plain, line = text, IS_PLAIN_JSON_BYTE, _cdr_buffer
     line.add(prefix)
     for index in range(len(text)):
-        if not plain[p[index]]:
+        if not is_plain[p[index]]:
             return line.add(orjson.dumps(decode_utf8_for_json(text)))
     line.add(b'"')
     line.add(text)

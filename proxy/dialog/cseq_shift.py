@@ -40,13 +40,13 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
     )
     if generated == 0:
         return received_cseq
-    since = get_u32(
+    shift_base = get_u32(
         payload,
         leg_offset
         + (LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET if to_caller else LEG_CSEQ_SHIFT_BASE_OFFSET),
     )
-    if received_cseq > since:
-        return received_cseq + generated - since
+    if received_cseq > shift_base:
+        return received_cseq + generated - shift_base
     return received_cseq + get_u32(
         payload,
         leg_offset
@@ -63,12 +63,12 @@ def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: i
     if generated == 0:
         return sent_cseq
     if sent_cseq > generated:
-        since = get_u32(
+        shift_base = get_u32(
             payload,
             leg_offset
             + (LEG_CALLER_CSEQ_SHIFT_BASE_OFFSET if to_caller else LEG_CSEQ_SHIFT_BASE_OFFSET),
         )
-        return sent_cseq - generated + since
+        return sent_cseq - generated + shift_base
     return sent_cseq - get_u32(
         payload,
         leg_offset
@@ -86,31 +86,31 @@ def allocate_cseq(leg: Leg, to_caller: bool, resent_cseq: int = 0) -> int:
     for that request is then renumbered by the same amount.
     """
     if to_caller:
-        last = max(leg.cseq, resent_cseq)
-        taken = _next_cseq_shift_state(
-            last,
+        last_cseq = max(leg.cseq, resent_cseq)
+        shift_state = _next_cseq_shift_state(
+            last_cseq,
             leg.caller_generated_cseq,
             leg.caller_cseq_shift_base,
             leg.caller_previous_cseq_shift,
         )
     else:
-        taken = _next_cseq_shift_state(
+        shift_state = _next_cseq_shift_state(
             max(leg.caller_cseq, resent_cseq),
             leg.generated_cseq,
             leg.cseq_shift_base,
             leg.previous_cseq_shift,
         )
-    if taken[0] > MAX_CSEQ:
+    if shift_state[0] > MAX_CSEQ:
         return 0
     if resent_cseq:
-        taken = (*taken[:2], taken[0] - resent_cseq)
+        shift_state = (*shift_state[:2], shift_state[0] - resent_cseq)
     if to_caller:
         leg.caller_generated_cseq, leg.caller_cseq_shift_base, leg.caller_previous_cseq_shift = (
-            taken
+            shift_state
         )
     else:
-        leg.generated_cseq, leg.cseq_shift_base, leg.previous_cseq_shift = taken
-    return taken[0]
+        leg.generated_cseq, leg.cseq_shift_base, leg.previous_cseq_shift = shift_state
+    return shift_state[0]
 
 
 def _next_cseq_shift_state(

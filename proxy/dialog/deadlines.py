@@ -127,8 +127,8 @@ def pings_due(
     """
     if record.state != DialogState.CONFIRMED or not 0 < record.next_check_at <= now:
         return []
-    answered = record.answered_ms // 1000
-    found = {
+    answered_at = record.answered_ms // 1000
+    method_by_party = {
         to_caller: timer.refresh_method.decode()
         for to_caller, timer in active_session_timers(record).items()
         if timer.refresh_method and timer.deadline <= now
@@ -139,12 +139,12 @@ def pings_due(
         (at.FLAG_REINVITE_PING_CALLER, True, "INVITE", intervals.reinvite_ping_interval_s),
         (at.FLAG_REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping_interval_s),
     ):
-        rounds = (now - answered) // interval
-        is_turn = rounds > 0 and answered + rounds * interval >= record.next_check_at
-        is_wanted = method == "INVITE" or to_caller not in found
-        if record.flags & bit and is_turn and is_wanted and is_party_present(record, to_caller):
-            found[to_caller] = method
-    return [DialogKeepalivePing(to_caller, method) for to_caller, method in found.items()]
+        rounds = (now - answered_at) // interval
+        is_due = rounds > 0 and answered_at + rounds * interval >= record.next_check_at
+        is_needed = method == "INVITE" or to_caller not in method_by_party
+        if record.flags & bit and is_due and is_needed and is_party_present(record, to_caller):
+            method_by_party[to_caller] = method
+    return [DialogKeepalivePing(to_caller, method) for to_caller, method in method_by_party.items()]
 
 
 def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
@@ -158,15 +158,15 @@ def _parking_deadline(record: DialogRecord) -> int:
     While the caller's ACK is missing, the check comes sooner, because the ACK may have been lost in
     a worker crash.
     """
-    parked = ParkingState.decode(record.parking_state)
-    if not is_parked_call_unacked(record, parked):
-        return parked.expires_at
-    return min(parked.expires_at, record.answered_ms // 1000 + TRANSFER_RECHECK_INTERVAL_S)
+    parking_state = ParkingState.decode(record.parking_state)
+    if not is_parked_call_unacked(record, parking_state):
+        return parking_state.expires_at
+    return min(parking_state.expires_at, record.answered_ms // 1000 + TRANSFER_RECHECK_INTERVAL_S)
 
 
-def is_parked_call_unacked(record: DialogRecord, parked: ParkingState) -> bool:
+def is_parked_call_unacked(record: DialogRecord, parking_state: ParkingState) -> bool:
     """Return True if a parked caller has not yet acknowledged this server's 2xx."""
-    is_new = record.state == DialogState.CONFIRMED_NA and parked.local_to_tag != b""
+    is_new = record.state == DialogState.CONFIRMED_NA and parking_state.local_to_tag != b""
     return is_new and is_party_present(record, True)
 
 
@@ -181,21 +181,21 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogTimerSettin
         return record.ended_ms // 1000 + intervals.delete_delay
     if record.flags & at.FLAG_END_REQUESTED:
         return now
-    moments = [record.timeout_at] if record.timeout_at else []
+    deadlines = [record.timeout_at] if record.timeout_at else []
     if record.transfer_state:
-        moments.append(now + TRANSFER_RECHECK_INTERVAL_S)
+        deadlines.append(now + TRANSFER_RECHECK_INTERVAL_S)
     elif record.parking_state:
-        moments.append(_parking_deadline(record))
-    moments += [timer.deadline for timer in active_session_timers(record).values()]
-    answered = record.answered_ms // 1000
+        deadlines.append(_parking_deadline(record))
+    deadlines += [timer.deadline for timer in active_session_timers(record).values()]
+    answered_at = record.answered_ms // 1000
     if _has_cancel_race(record):
-        moments.append(answered + intervals.race_condition_timeout_s)
+        deadlines.append(answered_at + intervals.race_condition_timeout_s)
     if _ack_deadline(record):
-        moments.append(_ack_deadline(record))
+        deadlines.append(_ack_deadline(record))
     for bits, interval in (
         (OPTIONS_PING_FLAGS, intervals.options_ping_interval_s),
         (REINVITE_PING_FLAGS, intervals.reinvite_ping_interval_s),
     ):
         if record.flags & bits:
-            moments.append(answered + ((now - answered) // interval + 1) * interval)
-    return min(moments, default=record.next_check_at)
+            deadlines.append(answered_at + ((now - answered_at) // interval + 1) * interval)
+    return min(deadlines, default=record.next_check_at)

@@ -207,8 +207,8 @@ def _format_did(node: int, epoch: int, counter: int) -> str:
     """Format a dialog ID as text, as `format_dialog_id` does for an encoded record."""
     if not counter & at.OPENSIPS_DIALOG_ID_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"
-    theirs = counter ^ at.OPENSIPS_DIALOG_ID_BIT
-    return f"{theirs >> 32:x}"[::-1] + "." + f"{theirs & 0xFFFF_FFFF:x}"[::-1]
+    opensips_id = counter ^ at.OPENSIPS_DIALOG_ID_BIT
+    return f"{opensips_id >> 32:x}"[::-1] + "." + f"{opensips_id & 0xFFFF_FFFF:x}"[::-1]
 
 
 class RecordLayout:
@@ -220,13 +220,13 @@ class RecordLayout:
     def __init__(self, kind: type[Any], string_count: int) -> None:
         declarations = [(field.name, field.metadata) for field in fields(kind)]
         self.integer_fields: dict[str, slice] = {
-            n: metadata["number"] for n, metadata in declarations if "number" in metadata
+            name: metadata["number"] for name, metadata in declarations if "number" in metadata
         }
         self.string_fields: dict[str, int] = {
-            n: metadata["text"] for n, metadata in declarations if "text" in metadata
+            name: metadata["text"] for name, metadata in declarations if "text" in metadata
         }
         self.field_by_extension_name: dict[bytes, str] = {
-            metadata["later"]: n for n, metadata in declarations if "later" in metadata
+            metadata["later"]: name for name, metadata in declarations if "later" in metadata
         }
         self.string_count = string_count  # the last string holds the extension fields
 
@@ -234,35 +234,37 @@ class RecordLayout:
         """Decode the fields of a dialog record or leg into a dict by attribute name. The callback
         `read_string` returns the string field with a given index.
         """
-        found: dict[str, Any] = {
-            name: int.from_bytes(header[where], "little")
-            for name, where in self.integer_fields.items()
+        values: dict[str, Any] = {
+            name: int.from_bytes(header[span], "little")
+            for name, span in self.integer_fields.items()
         }
         for name, index in self.string_fields.items():
-            found[name] = read_string(index)
+            values[name] = read_string(index)
         if rest := decode_pairs(read_string(self.string_count - 1)):
-            found["unknown_extensions"] = [
+            values["unknown_extensions"] = [
                 (key, value) for key, value in rest if key not in self.field_by_extension_name
             ]
-            found |= {
+            values |= {
                 self.field_by_extension_name[key]: value
                 for key, value in rest
                 if key in self.field_by_extension_name
             }
-        return found
+        return values
 
     def encode_fields(self, header: bytearray, record: Any) -> list[bytes]:
         """Encode a dialog record or leg: write its integer fields into `header`, and return its
         string fields in the order of layout.py.
         """
-        for name, where in self.integer_fields.items():
-            header[where] = getattr(record, name).to_bytes(where.stop - where.start, "little")
+        for name, span in self.integer_fields.items():
+            header[span] = getattr(record, name).to_bytes(span.stop - span.start, "little")
         strings = [b""] * self.string_count
         for name, index in self.string_fields.items():
             strings[index] = getattr(record, name)
-        known = [(key, getattr(record, name)) for key, name in self.field_by_extension_name.items()]
+        extensions = [
+            (key, getattr(record, name)) for key, name in self.field_by_extension_name.items()
+        ]
         strings[-1] = encode_pairs(
-            [(key, value) for key, value in known if value] + record.unknown_extensions
+            [(key, value) for key, value in extensions if value] + record.unknown_extensions
         )
         return strings
 

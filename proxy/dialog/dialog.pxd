@@ -55,12 +55,12 @@ cdef class Dialog:
     @cython.locals(draft=bytearray, _=int, callee=CalleeResponse)
     cpdef on_provisional(self, Message response, bytes socket, bytes destination,
                       bytes contact=*, bytes real_address=*, int flags=*)
-    @cython.locals(draft=bytearray, _=int, revived=bint, callee=CalleeResponse)
+    @cython.locals(draft=bytearray, _=int, was_ended=bint, callee=CalleeResponse)
     cpdef on_answer(self, Message response, bytes socket, bytes destination,
                    bytes contact=*, bytes real_address=*, int flags=*)
     @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, payload=bytes, has_missed_2xx=bint)
     cpdef on_ack(self, bint to_success=*)
-    @cython.locals(draft=bytearray, _=int, was_live=bint, ended=bint)
+    @cython.locals(draft=bytearray, _=int, was_live=bint, has_ended=bint)
     cpdef bint on_bye_response(self, unsigned int cseq, int status) except *
     @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, offset=Py_ssize_t)
     cpdef on_in_dialog_request(self, Message request)
@@ -80,13 +80,13 @@ cdef class Dialog:
     @cython.locals(store=DialogStore, payload=bytes, commit_stamp="unsigned long long", name=bytes,
                    value=bytes, changed=bytearray)
     cdef bint _commit(self, bytearray draft) except *
-    @cython.locals(commit_stamp="unsigned long long", found=bytes, leg=Py_ssize_t, tag=bytes)
+    @cython.locals(commit_stamp="unsigned long long", payload=bytes, leg=Py_ssize_t, tag=bytes)
     cdef bint _reload(self) except -1
     @cython.locals(leg=Py_ssize_t)
     cdef bint _may_have_missed_2xx(self) except -1
-    @cython.locals(source=bytes, rang_ms="long long")
+    @cython.locals(rejected_by=bytes, ringing_ms="long long")
     cdef unsigned int _inferred_end_flags(self, int reason) except? 1
-    @cython.locals(payload=bytes, before=bytes, offset=int)
+    @cython.locals(payload=bytes, old_record=bytes, offset=int)
     cdef bytearray _with_clock_step(self, bytearray draft)
     cdef _count_ended_dialog(self, int event, int state)
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")

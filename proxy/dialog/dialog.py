@@ -226,7 +226,7 @@ class Dialog:
         """Record a 2xx to the INVITE that is forwarded upstream."""
         callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            revived = self.encoded_record[STATE_OFFSET] == STATE_DELETED
+            was_ended = self.encoded_record[STATE_OFFSET] == STATE_DELETED
             draft = record_after_2xx(
                 self.encoded_record, self.store, self.did, callee, self.cancelled
             )
@@ -234,11 +234,11 @@ class Dialog:
                 return
             if self._commit(draft):
                 if self.commit_failed:
-                    answer = (response, socket, destination, contact, real_address, flags)
-                    self.store.queue_retry(partial(self.on_answer, *answer))
+                    callee_routing = (response, socket, destination, contact, real_address, flags)
+                    self.store.queue_retry(partial(self.on_answer, *callee_routing))
                 elif self.encoded_record[STATE_OFFSET] == STATE_DELETED:
                     self._leave_all_profiles()
-                elif revived:
+                elif was_ended:
                     self._rejoin_profiles()
                 return
 
@@ -279,9 +279,9 @@ class Dialog:
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             if self._may_have_missed_2xx() and is_bye_successful(status):
-                ended = bool(self.store.on_unmatched_ack_or_bye(self, EVENT_BYE, cseq, status))
+                has_ended = bool(self.store.on_unmatched_ack_or_bye(self, EVENT_BYE, cseq, status))
                 self._reload()
-                return ended
+                return has_ended
             was_live = self.encoded_record[STATE_OFFSET] != STATE_DELETED
             draft = record_after_bye_response(
                 self.encoded_record,
@@ -298,10 +298,10 @@ class Dialog:
             if self._commit(draft):
                 if self.commit_failed:
                     self.store.queue_retry(partial(self.on_bye_response, cseq, status))
-                ended = was_live and self.encoded_record[STATE_OFFSET] == STATE_DELETED
-                if ended:
+                has_ended = was_live and self.encoded_record[STATE_OFFSET] == STATE_DELETED
+                if has_ended:
                     self._leave_all_profiles()
-                return ended
+                return has_ended
         return False
 
     def on_in_dialog_request(self, request: Message) -> None:
@@ -524,14 +524,16 @@ class Dialog:
         """Remove the dialog from a profile; return False if it was not a member."""
         key = self.store.profiles.make_table_key(name, value)
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            mine = self.profiles()
-            if (name, value) not in mine:
+            memberships = self.profiles()
+            if (name, value) not in memberships:
                 return False
-            mine.remove((name, value))
+            memberships.remove((name, value))
             draft = bytearray(
-                copy_with_dialog_string(self.encoded_record, PROFILES_INDEX, encode_pairs(mine))
+                copy_with_dialog_string(
+                    self.encoded_record, PROFILES_INDEX, encode_pairs(memberships)
+                )
             )
-            draft[PROFILE_COUNT_OFFSET] = len(mine)
+            draft[PROFILE_COUNT_OFFSET] = len(memberships)
             if self._commit(draft):
                 self._remove_profile_member(key)
                 return True
@@ -581,17 +583,17 @@ class Dialog:
         """Read the dialog record from shared memory again. Return False, and keep the old copy, if
         the call or its callee leg no longer exists.
         """
-        found, commit_stamp = self.store.read_record(self.key)
-        if found is None or format_dialog_id(found) != self.did:
+        payload, commit_stamp = self.store.read_record(self.key)
+        if payload is None or format_dialog_id(payload) != self.did:
             return False
         # the leg may have moved, or be gone if the record is a tombstone
         if self.callee_leg_offset >= 0:
             tag = read_leg_string(self.encoded_record, self.callee_leg_offset, LEG_TAG_INDEX)
-            leg = find_leg_offset(found, tag)
+            leg = find_leg_offset(payload, tag)
             if leg < 0:
                 return False
             self.callee_leg_offset = leg
-        self.encoded_record = found
+        self.encoded_record = payload
         self.commit_stamp = commit_stamp
         return True
 
@@ -609,12 +611,12 @@ class Dialog:
         response.
         """
         if reason == END_REASON_FAILED:
-            source = (self.staged_extension_fields or {}).get(b"refuser", EMPTY_BYTES)
-            rang_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
+            rejected_by = (self.staged_extension_fields or {}).get(b"refuser", EMPTY_BYTES)
+            ringing_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
             if (
-                not source
-                or source.startswith(REMOTE_REJECTION_SOURCES)
-                or rang_ms < IMMEDIATE_REJECTION_WINDOW_MS
+                not rejected_by
+                or rejected_by.startswith(REMOTE_REJECTION_SOURCES)
+                or ringing_ms < IMMEDIATE_REJECTION_WINDOW_MS
             ):
                 return 0
         elif reason not in TIMEOUT_END_REASONS:
@@ -632,16 +634,16 @@ class Dialog:
         correct the call's duration. It is stored for the answer time and for the end time, if
         `draft` changes them. A clock step that `draft` has already changed is kept.
         """
-        before = self.encoded_record
+        old_record = self.encoded_record
         for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):
-            if get_u64(draft, offset) != get_u64(before, offset):
+            if get_u64(draft, offset) != get_u64(old_record, offset):
                 payload, name = (
                     immutable_copy(draft),
                     CLOCK_STEP_AT_END_FIELD
                     if offset == ENDED_MS_OFFSET
                     else CLOCK_STEP_AT_ANSWER_FIELD,
                 )
-                if read_extension(payload, name) == read_extension(before, name):
+                if read_extension(payload, name) == read_extension(old_record, name):
                     step = encode_clock_step(self.store.clock_step_ms())
                     draft = mutable_copy(copy_with_extension(payload, name, step))
         return draft

@@ -13,8 +13,8 @@ cdef bytes CLOCK_STEP_AT_ANSWER_FIELD, CLOCK_STEP_AT_END_FIELD, EMPTY_BYTES
 cdef int CALL_EVENT_KIND, COLON, QUESTION_MARK, SEMICOLON
 cdef Py_ssize_t MAX_EVENT_TEXT_BYTES, MAX_CLOCK_STEP_MS
 
-@cython.locals(p="const unsigned char *", k="const unsigned char *", is_answered=bint,
-               is_anonymous="unsigned int", account=bytes, texts=tuple, talk_ms="long long",
+@cython.locals(p="const unsigned char *", key_bytes="const unsigned char *", is_answered=bint,
+               is_anonymous="unsigned int", account=bytes, texts=tuple, connected_ms="long long",
                duration_ms="long long", code="unsigned int")
 cpdef bytes encode_call_event(bytes key, bytes payload, unsigned int node)
 @cython.locals(step=bytes, wall_ms=Py_ssize_t, step_ms=Py_ssize_t)
@@ -29,7 +29,7 @@ cdef Py_ssize_t _index_of(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end, int byte
 ) noexcept
 cdef Py_ssize_t _user_host_start(const unsigned char *data, Py_ssize_t end) noexcept
-@cython.locals(stop=Py_ssize_t, port=Py_ssize_t)
+@cython.locals(host_end=Py_ssize_t, port_start=Py_ssize_t)
 cdef Py_ssize_t _user_host_end(
     const unsigned char *data, Py_ssize_t offset, Py_ssize_t end
 ) noexcept

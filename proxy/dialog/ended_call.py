@@ -46,7 +46,7 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     """Return the serialized call history event for an ended call's dialog record. An anonymous
     caller is listed under its authenticated account.
     """
-    p, k = payload, key
+    p, key_bytes = payload, key
     is_answered, is_anonymous = (
         get_u64(p, ANSWERED_MS_OFFSET) > 0,
         get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS,
@@ -56,7 +56,7 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
         account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI_INDEX)),
         user_at_host(read_dialog_string(payload, TO_URI_INDEX)),
         read_dialog_string(payload, SOURCE_ADDRESS_INDEX),
-        k[: _index_of(k, 0, len(key), 0)],
+        key_bytes[: _index_of(key_bytes, 0, len(key), 0)],
         EMPTY_BYTES if is_answered else read_extension(payload, b"refuser"),
         EMPTY_BYTES if is_answered else read_extension(payload, b"phrase"),
         read_extension(payload, b"gateways"),
@@ -65,10 +65,10 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
         read_extension(payload, b"transferred_by"),
         EMPTY_BYTES if is_answered else read_extension(payload, FAILURE_DETAILS_FIELD),
     )
-    talk_ms = read_time_without_clock_step(
+    connected_ms = read_time_without_clock_step(
         payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD
     ) - read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD)
-    duration_ms = talk_ms if is_answered and talk_ms > 0 else 0
+    duration_ms = connected_ms if is_answered and connected_ms > 0 else 0
     code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
     return encode_event(
         CALL_EVENT_KIND, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node
@@ -129,10 +129,10 @@ def _user_host_start(data: bytes, end: int) -> int:
 
 def _user_host_end(data: bytes, offset: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
-    stop = offset
-    while stop < end and data[stop] != SEMICOLON and data[stop] != QUESTION_MARK:
-        stop += 1
-    port = stop
-    while port > offset and 48 <= data[port - 1] <= 57:
-        port -= 1
-    return port - 1 if port > offset and data[port - 1] == COLON else stop
+    host_end = offset
+    while host_end < end and data[host_end] != SEMICOLON and data[host_end] != QUESTION_MARK:
+        host_end += 1
+    port_start = host_end
+    while port_start > offset and 48 <= data[port_start - 1] <= 57:
+        port_start -= 1
+    return port_start - 1 if port_start > offset and data[port_start - 1] == COLON else host_end

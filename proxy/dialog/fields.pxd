@@ -19,11 +19,11 @@ cpdef bytes copy_with_extension(bytes payload, bytes name, bytes value)
 cpdef bytearray mutable_copy_with_extension(
     const unsigned char *record, Py_ssize_t size, bytes name, bytes value
 )
-@cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t)
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, next_offset=Py_ssize_t)
 cpdef bint has_profile(bytes payload, bytes name, bytes value) except -1
 @cython.locals(end=Py_ssize_t, draft=bytearray)
 cpdef bytearray mutable_copy_with_profile(bytes payload, bytes name, bytes value)
-@cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t,
+@cython.locals(p="const unsigned char *", offset=Py_ssize_t, end=Py_ssize_t, next_offset=Py_ssize_t,
                value_at=Py_ssize_t, key=bytearray, keys=list)
 cpdef list list_profile_keys(bytes payload)
 @cython.locals(q="unsigned char *", draft=bytearray, new_end=Py_ssize_t, growth=Py_ssize_t,
@@ -33,13 +33,13 @@ cdef bytearray _splice_name_value_pair(
     Py_ssize_t old_end,
     bytes name, bytes value
 )
-@cython.locals(start=Py_ssize_t, before=int)
+@cython.locals(start=Py_ssize_t, i=int)
 cdef Py_ssize_t dialog_string_offset(const unsigned char *record, int string_index) noexcept
-@cython.locals(following=Py_ssize_t)
+@cython.locals(next_offset=Py_ssize_t)
 cdef Py_ssize_t find_name_value_pair(
     const unsigned char *record, Py_ssize_t offset, Py_ssize_t end, bytes name
 ) except -1
-@cython.locals(value_at=Py_ssize_t, following=Py_ssize_t)
+@cython.locals(value_at=Py_ssize_t, pair_end=Py_ssize_t)
 cdef Py_ssize_t _name_value_pair_end(
     const unsigned char *record, Py_ssize_t offset, Py_ssize_t end
 ) except -1

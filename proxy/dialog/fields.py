@@ -88,10 +88,10 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     offset = find_name_value_pair(p, offset, end, name)
     while offset < end:
-        following = _name_value_pair_end(p, offset, end)
-        if slice_equals(p, offset + p[offset] + NAME_VALUE_HEADER_BYTES, following, value):
+        next_offset = _name_value_pair_end(p, offset, end)
+        if slice_equals(p, offset + p[offset] + NAME_VALUE_HEADER_BYTES, next_offset, value):
             return True
-        offset = find_name_value_pair(p, following, end, name)
+        offset = find_name_value_pair(p, next_offset, end, name)
     return False
 
 
@@ -112,13 +112,13 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
     keys = []
     while offset < end:
-        following = _name_value_pair_end(p, offset, end)
+        next_offset = _name_value_pair_end(p, offset, end)
         value_at = offset + p[offset] + NAME_VALUE_HEADER_BYTES
-        key = zeroed_buffer(p[offset] + 1 + following - value_at)
+        key = zeroed_buffer(p[offset] + 1 + next_offset - value_at)
         put_bytes(key, 0, payload, offset + 1, p[offset])
-        put_bytes(key, p[offset] + 1, payload, value_at, following - value_at)
+        put_bytes(key, p[offset] + 1, payload, value_at, next_offset - value_at)
         keys.append(immutable_copy(key))
-        offset = following
+        offset = next_offset
     return keys
 
 
@@ -166,8 +166,8 @@ def _splice_name_value_pair(
 def dialog_string_offset(record: bytes, string_index: int) -> int:
     """Return the offset of the dialog-level string with index `string_index`."""
     start = RECORD_HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-    for before in range(string_index):
-        start += get_u16(record, STRING_LENGTHS_OFFSET + 2 * before)
+    for i in range(string_index):
+        start += get_u16(record, STRING_LENGTHS_OFFSET + 2 * i)
     return start
 
 
@@ -176,10 +176,10 @@ def find_name_value_pair(record: bytes, offset: int, end: int, name: bytes) -> i
     `end`.
     """
     while offset < end:
-        following = _name_value_pair_end(record, offset, end)
+        next_offset = _name_value_pair_end(record, offset, end)
         if slice_equals(record, offset + 1, offset + 1 + record[offset], name):
             return offset
-        offset = following
+        offset = next_offset
     return end
 
 
@@ -188,10 +188,10 @@ def _name_value_pair_end(record: bytes, offset: int, end: int) -> int:
     `CorruptRecord` if the pair extends beyond `end`.
     """
     value_at = offset + record[offset] + NAME_VALUE_HEADER_BYTES
-    following = value_at + get_u16(record, value_at - 2) if value_at <= end else value_at
-    if following > end:
+    pair_end = value_at + get_u16(record, value_at - 2) if value_at <= end else value_at
+    if pair_end > end:
         raise CorruptRecord("a list in a record is cut off")
-    return following
+    return pair_end
 
 
 def _extension_list_end(record: bytes, size: int, start: int) -> int:

@@ -55,11 +55,13 @@ def routing_to_party(party: Leg) -> DialogRouting:
     if not routes:
         next_hop = b"sip:" + party.real_address if party.real_address else party.contact
         return DialogRouting(party.contact, (), next_hop, party.socket)
-    first = parse_name_addr(routes[0]).uri
-    if parse_uri(first).lr:
-        return DialogRouting(party.contact, routes, first, party.socket)
+    first_uri = parse_name_addr(routes[0]).uri
+    if parse_uri(first_uri).lr:
+        return DialogRouting(party.contact, routes, first_uri, party.socket)
     # A strict router goes into the Request-URI, and the remote target last into Route.
-    return DialogRouting(first, (*routes[1:], b"<" + party.contact + b">"), first, party.socket)
+    return DialogRouting(
+        first_uri, (*routes[1:], b"<" + party.contact + b">"), first_uri, party.socket
+    )
 
 
 def build_in_dialog_request(
@@ -113,10 +115,10 @@ def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: st
     3261 §12.2.1.1).
     """
     contact = callee.contact if to_caller else record.caller.contact
-    hidden = hiding_state_of_leg(record, callee) if record.topology_hiding else None
-    if hidden is not None:
-        side = TO_CALLEE if to_caller else TO_CALLER
-        return b"Contact: %b\r\n" % build_hiding_contact(hidden, side, contact)
+    hiding_state = hiding_state_of_leg(record, callee) if record.topology_hiding else None
+    if hiding_state is not None:
+        direction = TO_CALLEE if to_caller else TO_CALLER
+        return b"Contact: %b\r\n" % build_hiding_contact(hiding_state, direction, contact)
     if method == "BYE" or method == "ACK":
         return b""
     return b"Contact: <%b>\r\n" % contact if contact else b""

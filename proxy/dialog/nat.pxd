@@ -8,7 +8,7 @@ from proxy.sip.uri cimport Uri, uri_has_host, parse_uri
 cdef int CONTACT, RECORD_ROUTE, SIP_PORT
 cdef tuple PRIVATE_IPV6_PREFIXES
 
-@cython.locals(private=Uri)
+@cython.locals(private_uri=Uri)
 cpdef bytes real_address_for_contact(bytes contact, bytes known_private_uri, Address source)
 @cython.locals(uri=Uri, port=int, is_source_host=bint, is_behind_nat=bint)
 cdef bytes _choose_real_address(bytes contact, bytes private_host, int private_port, Address source)
@@ -16,5 +16,5 @@ cdef bytes _choose_real_address(bytes contact, bytes private_host, int private_p
 cpdef bytes caller_real_address(Message request, Address source)
 @cython.locals(via=Via, port=int, host=bytes, is_via_wrong=bint)
 cpdef bytes sender_real_address(bytes contact, Message request, Address source)
-@cython.locals(first=bytes, rest=bytes, second=bytes)
+@cython.locals(first_octet=bytes, rest=bytes, second_octet=bytes)
 cpdef bint is_private_address(bytes host) except -1

@@ -33,10 +33,10 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
     if source.flow or not contact or not known_private_uri:
         return _choose_real_address(contact, b"", 0, source)
     try:
-        private = parse_uri(known_private_uri)
+        private_uri = parse_uri(known_private_uri)
     except BadMessage:
         return b""
-    return _choose_real_address(contact, private.host, private.port or SIP_PORT, source)
+    return _choose_real_address(contact, private_uri.host, private_uri.port or SIP_PORT, source)
 
 
 def _choose_real_address(
@@ -106,14 +106,14 @@ def is_private_address(host: bytes) -> bool:
         return host == b"::1" or host.startswith(PRIVATE_IPV6_PREFIXES)
     if host.count(b".") != 3 or not host[-1:].isdigit():
         return False  # a host name
-    first, _, rest = host.partition(b".")
-    if first == b"10" or first == b"127":
+    first_octet, _, rest = host.partition(b".")
+    if first_octet == b"10" or first_octet == b"127":
         return True
-    second = rest.partition(b".")[0]
-    if first == b"192":
-        return second == b"168"
-    if first == b"169":
-        return second == b"254"
-    if first == b"172":
-        return second.isdigit() and 16 <= int(second) < 32
-    return first == b"100" and second.isdigit() and 64 <= int(second) < 128
+    second_octet = rest.partition(b".")[0]
+    if first_octet == b"192":
+        return second_octet == b"168"
+    if first_octet == b"169":
+        return second_octet == b"254"
+    if first_octet == b"172":
+        return second_octet.isdigit() and 16 <= int(second_octet) < 32
+    return first_octet == b"100" and second_octet.isdigit() and 64 <= int(second_octet) < 128

@@ -130,10 +130,10 @@ def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | Non
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
-        time = record.created_ms, decode_clock_step(payload[at.TIMEOUT_AT_OFFSET :])
+        timestamp = record.created_ms, decode_clock_step(payload[at.TIMEOUT_AT_OFFSET :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
         callee = CalleeRouting(*address) if address else None
-        return UnmatchedMessage(DialogEvent(int(event)), *parties, *time, *details, callee)
+        return UnmatchedMessage(DialogEvent(int(event)), *parties, *timestamp, *details, callee)
     except (ValueError, TypeError):
         return None
 
@@ -144,14 +144,14 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
     callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG_INDEX)
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
-    time = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
+    timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
     if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
         # the 2xx has passed the peer
         PeerSyncTimes(store.table).record_split_brain_evidence(store.wall_ms)
-    ended = apply_or_defer_unmatched_message(
-        store, UnmatchedMessage(event, *parties, *time, cseq, status)
+    ended_dialog = apply_or_defer_unmatched_message(
+        store, UnmatchedMessage(event, *parties, *timestamp, cseq, status)
     )
-    return ended is not None
+    return ended_dialog is not None
 
 
 def apply_or_defer_unmatched_message(
@@ -162,15 +162,15 @@ def apply_or_defer_unmatched_message(
     The message is kept until the record has been replicated to this node. Return the dialog if the
     message has ended the call, and otherwise None.
     """
-    is_settled, ended = apply_unmatched_message(store, unmatched)
-    if is_settled or (
+    is_applied, ended_dialog = apply_unmatched_message(store, unmatched)
+    if is_applied or (
         store.peer_replication_state() != PEERS_IN_SYNC
         and _store_unmatched_message(store, unmatched)
     ):
-        return ended
+        return ended_dialog
     if 0 <= store.wall_ms - unmatched.time_ms < UNMATCHED_MESSAGE_RETRY_MS:
         store.retry_until_replicated(partial(apply_or_defer_unmatched_message, store, unmatched))
-    return ended
+    return ended_dialog
 
 
 def apply_unmatched_message(
@@ -181,16 +181,16 @@ def apply_unmatched_message(
     Return a pair. The first item is True if `unmatched` need not be kept any longer. The second
     item is the dialog if the message has ended the call, and otherwise None.
     """
-    found = _find_call_of_message(store, unmatched)
-    if found is None:
+    match = _find_call_of_message(store, unmatched)
+    if match is None:
         return False, None
-    dialog, unmatched = found
+    dialog, unmatched = match
     was_live = dialog.is_live
     dialog.edit_encoded_record(partial(_record_after_message, store, unmatched))
-    is_settled = not dialog.commit_failed and _record_reflects_message(
+    is_applied = not dialog.commit_failed and _record_reflects_message(
         dialog.encoded_record, unmatched
     )
-    return is_settled, dialog if was_live and not dialog.is_live else None
+    return is_applied, dialog if was_live and not dialog.is_live else None
 
 
 def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) -> bool:
@@ -302,17 +302,19 @@ def _record_after_message(
         draft = _record_after_ack_or_bye(store, unmatched, payload)
     if draft is None:
         return None
-    changed = bytes(draft)
-    for name, where in (
+    updated = bytes(draft)
+    for name, time_offset in (
         (CLOCK_STEP_AT_ANSWER_FIELD, at.ANSWERED_MS_OFFSET),
         (CLOCK_STEP_AT_END_FIELD, at.ENDED_MS_OFFSET),
     ):
-        is_stepped = (
+        has_clock_step = (
             unmatched.clock_step_ms or store.clock_step_ms() or read_clock_step(payload, name)
         )
-        if is_stepped and get_u64(changed, where) == unmatched.time_ms != get_u64(payload, where):
-            changed = copy_with_extension(changed, name, encode_clock_step(unmatched.clock_step_ms))
-    return changed
+        if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(
+            payload, time_offset
+        ):
+            updated = copy_with_extension(updated, name, encode_clock_step(unmatched.clock_step_ms))
+    return updated
 
 
 def _record_after_peer_2xx(
@@ -324,14 +326,14 @@ def _record_after_peer_2xx(
     from `address`. If the 2xx is older than the recorded answer time, its time becomes the answer
     time.
     """
-    changed = _with_callee_address(payload, answer, address) or payload
-    leg = find_leg_offset(changed, answer.callee_tag)
-    is_answered = leg >= 0 and get_u64(changed, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
+    updated = _with_callee_address(payload, answer, address) or payload
+    leg = find_leg_offset(updated, answer.callee_tag)
+    is_answered = leg >= 0 and get_u64(updated, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
     if is_answered and _is_message_older_than(
-        answer, changed, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
+        answer, updated, leg + at.LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
     ):
-        changed = _with_answer_time(changed, leg, answer.time_ms)
-    return None if changed is payload else bytearray(changed)
+        updated = _with_answer_time(updated, leg, answer.time_ms)
+    return None if updated is payload else bytearray(updated)
 
 
 def _with_callee_address(
@@ -366,17 +368,17 @@ def _record_after_failure(
     have ended.
     """
     flags = get_u32(payload, at.FLAGS_OFFSET)
-    is_open = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.FLAG_END_INFERRED
-    if get_u64(payload, at.ANSWERED_MS_OFFSET) or not is_open:
+    may_be_ended = payload[at.STATE_OFFSET] != DialogState.DELETED or flags & at.FLAG_END_INFERRED
+    if get_u64(payload, at.ANSWERED_MS_OFFSET) or not may_be_ended:
         return None
     for name in (b"refuser", b"phrase"):
         payload = copy_with_extension(payload, name, b"")
     draft = bytearray(payload)
-    cancelled = unmatched.status == REQUEST_TERMINATED
+    is_cancelled = unmatched.status == REQUEST_TERMINATED
     put_u16(draft, at.END_STATUS_CODE_OFFSET, unmatched.status)
     put_u32(draft, at.FLAGS_OFFSET, flags & ~at.UNCONFIRMED_END_FLAGS)
-    reason = EndReason.CANCELLED if cancelled else EndReason.FAILED
-    mark_dialog_ended(draft, store, reason, unmatched.time_ms, cancelled)
+    reason = EndReason.CANCELLED if is_cancelled else EndReason.FAILED
+    mark_dialog_ended(draft, store, reason, unmatched.time_ms, is_cancelled)
     return draft
 
 
@@ -386,7 +388,7 @@ def _record_after_ack_or_bye(
     """Return the dialog record `payload` updated for an ACK or BYE that is applied late; None if
     nothing changes.
     """
-    is_ack, is_over = (
+    is_ack, has_ended = (
         unmatched.dialog_event == DialogEvent.ACK,
         payload[at.STATE_OFFSET] == DialogState.DELETED,
     )
@@ -401,9 +403,9 @@ def _record_after_ack_or_bye(
     ):
         payload = _with_answer_time(payload, leg, unmatched.time_ms)
         return record_after_ack(payload, store, leg, False, False) or bytearray(payload)
-    if is_answered and is_over:
+    if is_answered and has_ended:
         return _with_end_from_message(payload, leg, unmatched)
-    if is_over and not _proves_missed_answer(payload, unmatched):
+    if has_ended and not _proves_missed_answer(payload, unmatched):
         return None
     if leg < 0:
         if payload[at.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:

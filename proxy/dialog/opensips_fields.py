@@ -103,21 +103,21 @@ def extract_opensips_data(
 
     `handled_flags` is the bitmask of the flags that sipherd handles itself, which are left out.
     """
-    found = [(name.encode(), str(row[name] or "").encode()) for name in OPENSIPS_ONLY_COLUMNS]
-    found = [(name, value) for name, value in found if value not in (b"", b"0")]
+    pairs = [(name.encode(), str(row[name] or "").encode()) for name in OPENSIPS_ONLY_COLUMNS]
+    pairs = [(name, value) for name, value in pairs if value not in (b"", b"0")]
     flags = _to_u32(row["flags"]) & ~(handled_flags | TRANSIENT_FLAGS)
     if flags:
-        found.append((PRESERVED_FLAGS_KEY, b"%d" % flags))
+        pairs.append((PRESERVED_FLAGS_KEY, b"%d" % flags))
     numbers = sorted(name for name, kind, _ in variables if kind == VARIABLE_TYPE_INTEGER)
     if numbers:
-        found.append((INTEGER_VARIABLES_KEY, encode_opensips_list((name, b"") for name in numbers)))
+        pairs.append((INTEGER_VARIABLES_KEY, encode_opensips_list((name, b"") for name in numbers)))
     shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
-        found.append((PRESERVED_PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
-    found += [
+        pairs.append((PRESERVED_PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
+    pairs += [
         (name, value) for name, _, value in variables if name in HIDING_CONTACT_VARIABLES and value
     ]
-    return encode_opensips_list(found)
+    return encode_opensips_list(pairs)
 
 
 def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
@@ -134,21 +134,21 @@ def contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
     """Return the dialog variables with both Contacts, which OpenSIPS requires in each `dialog`
     row.
     """
-    found = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
-    return [(name, found.get(name, b"")) for name in HIDING_CONTACT_VARIABLES]
+    preserved = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
+    return [(name, preserved.get(name, b"")) for name in HIDING_CONTACT_VARIABLES]
 
 
 def restore_opensips_data(
     row: dict[str, Any], opensips_data: bytes, profiles: Sequence[tuple[bytes, bytes]]
 ) -> None:
     """Write the preserved OpenSIPS-only data back into a row."""
-    found = dict(parse_opensips_list(opensips_data))
+    preserved = dict(parse_opensips_list(opensips_data))
     for name in OPENSIPS_ONLY_COLUMNS:
-        value = found.get(name.encode())
+        value = preserved.get(name.encode())
         if value is not None:
             row[name] = _to_u32(value) if name == "module_flags" else value.decode(errors="replace")
-    row["flags"] |= _to_u32(found.get(PRESERVED_FLAGS_KEY))
-    shared = dict(parse_opensips_list(found.get(PRESERVED_PROFILES_KEY, b"")))
+    row["flags"] |= _to_u32(preserved.get(PRESERVED_FLAGS_KEY))
+    shared = dict(parse_opensips_list(preserved.get(PRESERVED_PROFILES_KEY, b"")))
     if shared and profiles:
         pairs = [
             (b"%b/%b" % (name, shared[name]) if name in shared else name, value)

@@ -13,5 +13,5 @@ cpdef int answer_certainty_rank(bytes payload) except -1
 @cython.locals(p="const unsigned char *", flags="unsigned int", is_timeout=bint)
 cpdef int end_certainty_rank(bytes payload) except -1
 cpdef bint is_outcome_inferred(bytes payload) except -1
-@cython.locals(answer=int, ours=int, theirs=int, restarted="unsigned int")
+@cython.locals(answer_rank=int, first_rank=int, second_rank=int, is_rerouted="unsigned int")
 cpdef int compare_outcome_certainty(bytes first, bytes second) except -9

@@ -92,23 +92,23 @@ def compare_outcome_certainty(first: bytes, second: bytes) -> int:
     The result is also 0 if the call was answered and has ended in only one of the records. In that
     case the merge ends the call leg by leg.
     """
-    answer = answer_certainty_rank(first)
-    if answer != answer_certainty_rank(second):
-        return answer - answer_certainty_rank(second)
-    ours, theirs = end_certainty_rank(first), end_certainty_rank(second)
-    if answer == CERTAINTY_NONE:
-        restarted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
-        if restarted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
-            return 1 if restarted else -1
+    answer_rank = answer_certainty_rank(first)
+    if answer_rank != answer_certainty_rank(second):
+        return answer_rank - answer_certainty_rank(second)
+    first_rank, second_rank = end_certainty_rank(first), end_certainty_rank(second)
+    if answer_rank == CERTAINTY_NONE:
+        is_rerouted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
+        if is_rerouted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
+            return 1 if is_rerouted else -1
     elif (
         first[STATE_OFFSET] != second[STATE_OFFSET]
-        and ours != CERTAINTY_NONE
-        and theirs != CERTAINTY_NONE
+        and first_rank != CERTAINTY_NONE
+        and second_rank != CERTAINTY_NONE
     ):
         return 0
-    elif ours == theirs and first[STATE_OFFSET] == STATE_DELETED:
+    elif first_rank == second_rank and first[STATE_OFFSET] == STATE_DELETED:
         return _is_ended_by_party(first) - _is_ended_by_party(second)
-    return ours - theirs
+    return first_rank - second_rank
 
 
 def _is_ended_by_party(payload: bytes) -> bool:

@@ -61,8 +61,8 @@ class PeerSyncTimes:
         ) <= no_records_lost_since_ms(self._table)
         if has_lost_records or peer_set_hash != self._table_arena.u64(_PEER_SET_HASH_OFFSET):
             return 0
-        before: int = self._table_arena.u64(_REPLICATED_UNTIL_MS_OFFSET)
-        return before
+        until_ms: int = self._table_arena.u64(_REPLICATED_UNTIL_MS_OFFSET)
+        return until_ms
 
     def is_call_known_to_peers(self, payload: bytes) -> bool:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
@@ -80,8 +80,8 @@ class PeerSyncTimes:
         With anycast the result is always False, because anycast nodes do not take over ringing
         calls.
         """
-        is_ours = get_u16(payload, at.DIALOG_ID_NODE_OFFSET) == rules.node
-        if rules.anycast or not is_ours or get_u64(payload, at.ANSWERED_MS_OFFSET):
+        is_created_here = get_u16(payload, at.DIALOG_ID_NODE_OFFSET) == rules.node
+        if rules.anycast or not is_created_here or get_u64(payload, at.ANSWERED_MS_OFFSET):
             return False
         synced_at: int = self._table_arena.u64(_LAST_SYNC_TIME_OFFSET)
         ended_at = get_u64(payload, at.ENDED_MS_OFFSET)

@@ -16,7 +16,7 @@ cdef class DialogProfiles:
     cdef readonly bint uses_gateway_quotas
 
     cpdef bytes make_table_key(self, bytes name, bytes value)
-    @cython.locals(table=ProfileTable, profile_key=bytes, entered=bint)
+    @cython.locals(table=ProfileTable, profile_key=bytes, is_added=bint)
     cpdef bint add_member(self, bytes key, bytes did, uint32_t dialog_hash, uint32_t limit,
                      uint64_t now) except -1
     cpdef bint remove_member(self, bytes key, bytes did, uint64_t now) except -1

@@ -54,8 +54,10 @@ class DialogProfiles:
                 f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
             )
         if takes_value != (len(value) > 0):
-            problem = "needs a value" if takes_value else "takes no value"
-            raise UnknownDialogProfile(f"the profile {name.decode('ascii', 'replace')} {problem}")
+            error_text = "needs a value" if takes_value else "takes no value"
+            raise UnknownDialogProfile(
+                f"the profile {name.decode('ascii', 'replace')} {error_text}"
+            )
         if len(value) > MAX_PROFILE_VALUE_BYTES:
             raise UnknownDialogProfile(
                 f"a profile value must not exceed {MAX_PROFILE_VALUE_BYTES} bytes"
@@ -77,13 +79,13 @@ class DialogProfiles:
             return limit == 0 and table.join(key, did, dialog_hash, 0, now)
         if not table.join(profile_key, did, dialog_hash, _QUOTA_ENCODING_BASE if limit else 0, now):
             return False
-        entered = False
+        is_added = False
         try:
-            entered = table.join(key, did, dialog_hash, limit, now)
+            is_added = table.join(key, did, dialog_hash, limit, now)
         finally:
-            if not entered:
+            if not is_added:
                 table.remove_member(profile_key, did, now)
-        return entered
+        return is_added
 
     def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
         """Remove a dialog from the profile and value given by `key`; return False if it was not in
@@ -97,7 +99,8 @@ class DialogProfiles:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
         if not value and self.has_value_by_profile.get(name):
             return sum(
-                own + others for _, own, others in self.table.counts_by_prefix(name + b"\0", now)
+                local + remote
+                for _, local, remote in self.table.counts_by_prefix(name + b"\0", now)
             )
         return self.table.member_count(self.make_table_key(name, value or b""), now)
 
@@ -111,8 +114,8 @@ class DialogProfiles:
                 f"[dialog] declares no profile {name.decode('ascii', 'replace')}"
             )
         return [
-            (key[len(name) + 1 :], own + others)
-            for key, own, others in self.table.counts_by_prefix(name + b"\0", now)
+            (key[len(name) + 1 :], local + remote)
+            for key, local, remote in self.table.counts_by_prefix(name + b"\0", now)
         ]
 
     def local_dialog_ids(self, name: bytes, value: bytes) -> list[bytes]:

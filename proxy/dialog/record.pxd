@@ -8,15 +8,15 @@ from proxy.sip.bytes_builder cimport put_bytes
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.string cimport memcpy
 
-cdef inline bytes _join_with_nul(bytes one, bytes other):
+cdef inline bytes _join_with_nul(bytes first, bytes second):
     """Concatenate two byte strings with a NUL between them."""
-    cdef Py_ssize_t size = len(one)
-    cdef bytes made = PyBytes_FromStringAndSize(NULL, size + 1 + len(other))
-    cdef char *p = PyBytes_AS_STRING(made)
-    memcpy(p, PyBytes_AS_STRING(one), size)
+    cdef Py_ssize_t size = len(first)
+    cdef bytes result = PyBytes_FromStringAndSize(NULL, size + 1 + len(second))
+    cdef char *p = PyBytes_AS_STRING(result)
+    memcpy(p, PyBytes_AS_STRING(first), size)
     p[size] = 0
-    memcpy(p + size + 1, PyBytes_AS_STRING(other), len(other))
-    return made
+    memcpy(p + size + 1, PyBytes_AS_STRING(second), len(second))
+    return result
 
 cdef int INVITE_BRANCH_HASH_OFFSET
 cdef int CREATED_MS_OFFSET, DIALOG_ID_OFFSET, NEXT_CHECK_TIME_OFFSET, DIALOG_ID_EPOCH_OFFSET
@@ -39,8 +39,10 @@ cdef Py_ssize_t MAX_DIALOG_ID_TEXT_BYTES
 
 cpdef bytes dialog_key(bytes call_id, bytes caller_tag)
 cpdef unsigned int dialog_gauge_increment(int state) noexcept
-@cython.locals(p="const unsigned char *", size=Py_ssize_t, strings=Py_ssize_t, end=Py_ssize_t,
-               offset=Py_ssize_t, field=int)
+@cython.locals(
+    p="const unsigned char *", size=Py_ssize_t, strings_offset=Py_ssize_t, end=Py_ssize_t,
+    offset=Py_ssize_t, field=int,
+)
 cpdef bint is_record_well_formed(bytes payload) except -1
 @cython.locals(p="const unsigned char *")
 cpdef bytes read_dialog_id(bytes payload)
@@ -48,12 +50,12 @@ cpdef bytes read_dialog_id(bytes payload)
 cpdef bytes format_dialog_id(bytes payload)
 @cython.locals(digits="const unsigned char *")
 cdef Py_ssize_t _put_hex(unsigned char *data, Py_ssize_t end, unsigned long long value) noexcept
-@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, before=int)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, i=int)
 cpdef bytes read_dialog_string(bytes payload, int string_index)
-@cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, i=int)
 cpdef bytes read_leg_string(bytes payload, Py_ssize_t leg_offset, int string_index)
-@cython.locals(p="const unsigned char *", t="const unsigned char *", length=Py_ssize_t,
-               strings=Py_ssize_t, offset=Py_ssize_t, start=Py_ssize_t, index=Py_ssize_t)
+@cython.locals(p="const unsigned char *", tag_bytes="const unsigned char *", length=Py_ssize_t,
+               strings_offset=Py_ssize_t, offset=Py_ssize_t, start=Py_ssize_t, index=Py_ssize_t)
 cpdef Py_ssize_t find_leg_offset(bytes payload, bytes tag) except -2
 @cython.locals(
     record=bytearray, p="unsigned char *", size=Py_ssize_t, offset=Py_ssize_t, text=bytes,
@@ -62,7 +64,7 @@ cpdef Py_ssize_t find_leg_offset(bytes payload, bytes tag) except -2
 cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned int owner_node,
                   unsigned long long now_ms, unsigned int next_check_at, unsigned int lifetime_s,
                   unsigned int flags, unsigned int cseq, unsigned int branch_hash, tuple strings)
-@cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, legs=int,
+@cython.locals(p="const unsigned char *", q="unsigned char *", draft=bytearray, leg_count=int,
                leg=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, offset=Py_ssize_t,
                length=Py_ssize_t,
                strings=tuple, text=bytes)
@@ -74,15 +76,17 @@ cpdef bytes copy_with_added_leg(bytes payload, int state, unsigned int cseq,
     unsigned long long answered_ms,
                      bytes tag, bytes contact, bytes routes, bytes socket,
                      bytes destination, bytes real_address)
-@cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, i=int)
 cpdef bytes copy_with_dialog_string(bytes payload, int string_index, bytes value)
-@cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
+@cython.locals(p="const unsigned char *", start=Py_ssize_t, i=int)
 cpdef bytes copy_with_leg_string(
     bytes payload, Py_ssize_t leg_offset, int string_index, bytes value
 )
-@cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, old=Py_ssize_t,
-               strings=Py_ssize_t, position=Py_ssize_t, offset="unsigned int", size=Py_ssize_t,
-               length=Py_ssize_t)
+@cython.locals(
+    p="const unsigned char *", q="unsigned char *", draft=bytearray, old_length=Py_ssize_t,
+    strings_offset=Py_ssize_t, position=Py_ssize_t, offset="unsigned int", size=Py_ssize_t,
+    length=Py_ssize_t,
+)
 cdef bytes _replace_string(bytes payload, Py_ssize_t length_offset, Py_ssize_t start, bytes value)
 @cython.locals(size=Py_ssize_t, text=bytes)
 cdef Py_ssize_t _checked_total_length(tuple strings) except -1

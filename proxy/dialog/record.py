@@ -60,9 +60,9 @@ if not cython.compiled:
     )
     from proxy.sip.bytes_builder import put_bytes
 
-    def _join_with_nul(one: bytes, other: bytes) -> bytes:
+    def _join_with_nul(first: bytes, second: bytes) -> bytes:
         """Concatenate two byte strings with a NUL between them."""
-        return one + b"\0" + other
+        return first + b"\0" + second
 
 
 STATE_EARLY = int(DialogState.EARLY)
@@ -102,10 +102,10 @@ def is_record_well_formed(payload: bytes) -> bool:
         or get_u32(p, RECORD_LENGTH_OFFSET) != size
     ):
         return False
-    strings = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-    if strings > size or not 0 < p[STATE_OFFSET] <= MAX_DIALOG_STATE:
+    strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+    if strings_offset > size or not 0 < p[STATE_OFFSET] <= MAX_DIALOG_STATE:
         return False
-    end = strings
+    end = strings_offset
     for field in range(EXTENSION_FIELDS_INDEX):
         end += get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
     # a tombstone from 0.1.0 keeps this length without the data
@@ -117,8 +117,8 @@ def is_record_well_formed(payload: bytes) -> bool:
     ):
         return False
     offset = RECORD_HEADER_BYTES
-    while offset < strings:
-        end = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
+    while offset < strings_offset:
+        end = strings_offset + get_u32(p, offset + LEG_STRINGS_OFFSET)
         for field in range(LEG_STRING_FIELD_COUNT):
             end += get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * field)
         if end > size or not 0 < p[offset + LEG_STATE_OFFSET] <= MAX_DIALOG_STATE:
@@ -187,8 +187,8 @@ def read_dialog_string(payload: bytes, string_index: int) -> bytes:
     """
     p = payload
     start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-    for before in range(string_index):
-        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
+    for i in range(string_index):
+        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * i)
     end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * string_index)
     return p[start:end] if end <= len(payload) else b""
 
@@ -204,23 +204,23 @@ def read_leg_string(payload: bytes, leg_offset: int, string_index: int) -> bytes
         + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
         + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     )
-    for before in range(string_index):
-        start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * before)
+    for i in range(string_index):
+        start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * i)
     return p[start : start + get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index)]
 
 
 def find_leg_offset(payload: bytes, tag: bytes) -> int:
     """Return the offset of the header of the callee leg with this tag, or -1."""
     p = payload
-    t = tag
+    tag_bytes = tag
     length = len(tag)
-    strings = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+    strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     offset = RECORD_HEADER_BYTES
-    while offset < strings:
+    while offset < strings_offset:
         if get_u16(p, offset + LEG_STRING_LENGTHS_OFFSET + 2 * LEG_TAG_INDEX) == length:
-            start = strings + get_u32(p, offset + LEG_STRINGS_OFFSET)
+            start = strings_offset + get_u32(p, offset + LEG_STRINGS_OFFSET)
             index = 0
-            while index < length and p[start + index] == t[index]:
+            while index < length and p[start + index] == tag_bytes[index]:
                 index += 1
             if index == length:
                 return offset
@@ -282,10 +282,10 @@ def copy_with_added_leg(
     real_address: bytes,
 ) -> bytes:
     """Return a copy of an encoded record with one more callee leg."""
-    grown = mutable_copy_with_added_leg(
+    draft = mutable_copy_with_added_leg(
         payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, real_address
     )
-    return immutable_copy(grown)
+    return immutable_copy(draft)
 
 
 def mutable_copy_with_added_leg(
@@ -302,16 +302,16 @@ def mutable_copy_with_added_leg(
 ) -> bytearray:
     """Return a mutable copy of an encoded record with one more callee leg."""
     p = payload
-    legs = p[LEG_COUNT_OFFSET]
-    leg = RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES
+    leg_count = p[LEG_COUNT_OFFSET]
+    leg = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
     size = len(payload)
     strings = (tag, contact, routes, socket, destination, NO_SDP, real_address)
     end = size + LEG_HEADER_BYTES + _checked_total_length(strings)
-    grown = zeroed_buffer(end)
-    q = grown
+    draft = zeroed_buffer(end)
+    q = draft
     put_bytes(q, 0, payload, 0, leg)
     put_bytes(q, leg + LEG_HEADER_BYTES, payload, leg, size - leg)
-    q[LEG_COUNT_OFFSET] = legs + 1
+    q[LEG_COUNT_OFFSET] = leg_count + 1
     put_u32(q, RECORD_LENGTH_OFFSET, end)
     q[leg + LEG_STATE_OFFSET] = state
     put_u32(q, leg + LEG_CALLER_CSEQ_OFFSET, cseq)
@@ -325,15 +325,15 @@ def mutable_copy_with_added_leg(
         put_bytes(q, end, text, 0, length)
         offset += 2
         end += length
-    return grown
+    return draft
 
 
 def copy_with_dialog_string(payload: bytes, string_index: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one dialog-level string replaced."""
     p = payload
     start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
-    for before in range(string_index):
-        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * before)
+    for i in range(string_index):
+        start += get_u16(p, STRING_LENGTHS_OFFSET + 2 * i)
     return _replace_string(payload, STRING_LENGTHS_OFFSET + 2 * string_index, start, value)
 
 
@@ -345,8 +345,8 @@ def copy_with_leg_string(payload: bytes, leg_offset: int, string_index: int, val
         + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
         + get_u32(p, leg_offset + LEG_STRINGS_OFFSET)
     )
-    for before in range(string_index):
-        start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * before)
+    for i in range(string_index):
+        start += get_u16(p, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * i)
     return _replace_string(
         payload, leg_offset + LEG_STRING_LENGTHS_OFFSET + 2 * string_index, start, value
     )
@@ -355,24 +355,24 @@ def copy_with_leg_string(payload: bytes, leg_offset: int, string_index: int, val
 def _replace_string(payload: bytes, length_offset: int, start: int, value: bytes) -> bytes:
     """Return a copy of a record with one string replaced and later leg offsets adjusted."""
     p = payload
-    old = get_u16(p, length_offset)
+    old_length = get_u16(p, length_offset)
     size = len(payload)
     length = _checked_string_length(value)
-    grown = zeroed_buffer(size + length - old)
-    q = grown
+    draft = zeroed_buffer(size + length - old_length)
+    q = draft
     put_bytes(q, 0, payload, 0, start)
     put_bytes(q, start, value, 0, length)
-    put_bytes(q, start + length, payload, start + old, size - start - old)
+    put_bytes(q, start + length, payload, start + old_length, size - start - old_length)
     put_u16(q, length_offset, length)
-    put_u32(q, RECORD_LENGTH_OFFSET, size + length - old)
-    strings = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
+    put_u32(q, RECORD_LENGTH_OFFSET, size + length - old_length)
+    strings_offset = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     position = RECORD_HEADER_BYTES
-    while position < strings:
+    while position < strings_offset:
         if length_offset < position:  # strings are stored in the same order as their length fields
             offset = get_u32(p, position + LEG_STRINGS_OFFSET)
-            put_u32(q, position + LEG_STRINGS_OFFSET, offset + length - old)
+            put_u32(q, position + LEG_STRINGS_OFFSET, offset + length - old_length)
         position += LEG_HEADER_BYTES
-    return immutable_copy(grown)
+    return immutable_copy(draft)
 
 
 def _checked_total_length(strings: tuple[bytes, ...]) -> int:

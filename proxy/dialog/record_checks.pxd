@@ -24,8 +24,10 @@ cdef tuple MAX_STRING_LENGTHS, MAX_LEG_STRING_LENGTHS, LEG_CSEQ_OFFSETS
 cpdef bint is_valid_dialog_entry(bytes key, bytes payload) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, part=int, max_bytes=int)
 cpdef bint is_valid_dialog_key(bytes key) except -1
-@cython.locals(p="const unsigned char *", legs=int, start=Py_ssize_t, end=Py_ssize_t, field=int,
-               leg=Py_ssize_t)
+@cython.locals(
+    p="const unsigned char *", leg_count=int, start=Py_ssize_t, end=Py_ssize_t, field=int,
+    leg=Py_ssize_t,
+)
 cpdef bint is_valid_dialog_record(bytes payload) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, field=int, offset=int)
 cdef bint _is_plausible_leg(bytes payload, Py_ssize_t leg_offset) except -1

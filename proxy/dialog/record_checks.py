@@ -136,15 +136,15 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     if not is_record_well_formed(payload):
         return False
     p = payload
-    legs = p[LEG_COUNT_OFFSET]
-    if legs > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > MAX_END_REASON_ID:
+    leg_count = p[LEG_COUNT_OFFSET]
+    if leg_count > MAX_DIALOG_LEGS or get_u16(p, END_REASON_OFFSET) > MAX_END_REASON_ID:
         return False
     if (
         not _are_valid_timestamps(payload, CREATED_MS_OFFSET, 3)
         or get_u32(p, INVITE_CSEQ_OFFSET) > HIGHEST_CSEQ
     ):
         return False
-    start = RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES
+    start = RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
     for field in range(EXTENSION_FIELDS_INDEX):
         end = start + get_u16(p, STRING_LENGTHS_OFFSET + 2 * field)
         if end - start > MAX_STRING_LENGTHS[field]:
@@ -170,15 +170,21 @@ def is_valid_dialog_record(payload: bytes) -> bool:
     ):
         return False
     leg = RECORD_HEADER_BYTES
-    while leg < RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES and _is_plausible_leg(payload, leg):
-        start = RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
+    while leg < RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES and _is_plausible_leg(
+        payload, leg
+    ):
+        start = (
+            RECORD_HEADER_BYTES
+            + leg_count * LEG_HEADER_BYTES
+            + get_u32(p, leg + LEG_STRINGS_OFFSET)
+        )
         if start < end:  # overlapping strings would be corrupted by a later change
             return False
         end = start
         for field in range(LEG_EXTENSION_FIELDS_INDEX + 1):
             end += get_u16(p, leg + LEG_STRING_LENGTHS_OFFSET + 2 * field)
         leg += LEG_HEADER_BYTES
-    return leg == RECORD_HEADER_BYTES + legs * LEG_HEADER_BYTES
+    return leg == RECORD_HEADER_BYTES + leg_count * LEG_HEADER_BYTES
 
 
 def _is_plausible_leg(payload: bytes, leg_offset: int) -> bool:

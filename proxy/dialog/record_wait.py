@@ -39,10 +39,13 @@ class RecentMessages:
 
     def contains(self, key: tuple[bytes, bytes], now: float) -> bool:
         """Return True if a message was added within the last 32 seconds."""
-        seen = self._first_seen_at_by_key_hash
-        while seen and now - seen[oldest := next(iter(seen))] > TRANSACTION_TIMEOUT_S:
-            del seen[oldest]
-        return hash(key) in seen
+        first_seen = self._first_seen_at_by_key_hash
+        while (
+            first_seen
+            and now - first_seen[oldest := next(iter(first_seen))] > TRANSACTION_TIMEOUT_S
+        ):
+            del first_seen[oldest]
+        return hash(key) in first_seen
 
 
 class DialogReplicationWait:

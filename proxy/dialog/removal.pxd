@@ -10,9 +10,9 @@ cdef unsigned int FLAG_USES_MEDIA_RELAY
 cdef long long BRIDGED_CALL_HANGUP_WAIT_S, BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 cdef unsigned long long WRITE_FAILED_COMMIT_STAMP
 
-@cython.locals(p="const unsigned char *", ended="long long", flags="unsigned int")
+@cython.locals(p="const unsigned char *", ended_at="long long", flags="unsigned int")
 cpdef bint is_dialog_removable(bytes payload, long long now, long long delete_delay_s) except -1
-@cython.locals(sealed=list, dialog=Dialog)
+@cython.locals(finalized=list, dialog=Dialog)
 cpdef list finalize_ended_dialogs(list dialogs)
 @cython.locals(
     flags="unsigned int", draft=bytearray, payload=bytes, commit_stamp="unsigned long long"

@@ -34,14 +34,14 @@ def is_dialog_removable(payload: bytes, now: int, delete_delay_s: int) -> bool:
     p = payload
     if p[STATE_OFFSET] != STATE_DELETED:
         return False
-    ended, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
-    if flags & BYE_PENDING_FLAGS and now < ended + BYE_RESPONSE_TIMEOUT_S:
+    ended_at, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
+    if flags & BYE_PENDING_FLAGS and now < ended_at + BYE_RESPONSE_TIMEOUT_S:
         return False
-    if flags & FLAG_USES_MEDIA_RELAY and now < ended + MEDIA_RELEASE_TIMEOUT_S:
+    if flags & FLAG_USES_MEDIA_RELAY and now < ended_at + MEDIA_RELEASE_TIMEOUT_S:
         return False
-    if flags & FLAG_HAS_BRIDGE_STATE and now < ended + BRIDGED_CALL_HANGUP_WAIT_S:
+    if flags & FLAG_HAS_BRIDGE_STATE and now < ended_at + BRIDGED_CALL_HANGUP_WAIT_S:
         return False
-    return now >= ended + delete_delay_s
+    return now >= ended_at + delete_delay_s
 
 
 def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
@@ -49,11 +49,11 @@ def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
 
     Return the marked dialogs, without any that have changed or passed to another node meanwhile.
     """
-    sealed = []
+    finalized = []
     for dialog in dialogs:
         if dialog.store.is_responsible_for(dialog.encoded_record) and _finalize_dialog(dialog):
-            sealed.append(dialog)
-    return sealed
+            finalized.append(dialog)
+    return finalized
 
 
 def _finalize_dialog(dialog: Dialog) -> bool:

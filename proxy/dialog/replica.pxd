@@ -39,10 +39,12 @@ cdef unsigned int FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, TOMBSTONE_FLAGS, NO_
 cpdef bytearray make_dialog_tombstone(bytes payload)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_dialog_tombstone(bytes payload) noexcept
-@cython.locals(left="unsigned long long", right="unsigned long long", did=bytes, our_did=bytes,
-               outcome_order=int)
+@cython.locals(
+    remote_value="unsigned long long", local_value="unsigned long long", did=bytes, our_did=bytes,
+    outcome_order=int,
+)
 cpdef bint is_peer_record_newer(bytes remote, bytes local) except -1
-@cython.locals(number="unsigned long long")
+@cython.locals(remote_id="unsigned long long")
 cpdef bint _is_same_call(bytes remote, bytes local) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *")
 cdef bint _is_answer_of_same_invite(bytes answered, bytes other) except -1
@@ -61,7 +63,7 @@ cdef bytes _copy_answer_details(
     bytes winner, Py_ssize_t leg_offset, bytes loser, Py_ssize_t loser_leg_offset
 )
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,
-               offset=Py_ssize_t, leg=Py_ssize_t, is_further=bint)
+               offset=Py_ssize_t, leg=Py_ssize_t, is_ahead=bint)
 cpdef bytes _merge_leg_progress(bytes winner, bytes loser)
 @cython.locals(field=int)
 cdef bint _has_higher_cseq(
@@ -75,15 +77,17 @@ cdef int _copy_higher_cseqs(
 ) except -1
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, tag=bytes)
 cdef bytes _add_legs_with_bye(bytes winner, bytes loser)
-@cython.locals(state=int, answered="unsigned long long")
+@cython.locals(state=int, answered_ms="unsigned long long")
 cdef bint _has_later_leg_state(const unsigned char *winner, Py_ssize_t leg_offset,
                       const unsigned char *loser, Py_ssize_t loser_leg_offset) except -1
 @cython.locals(state=int)
 cdef int _copy_leg_progress(
     bytearray draft, Py_ssize_t leg_offset, const unsigned char *loser, Py_ssize_t loser_leg_offset
 ) except -1
-@cython.locals(p="unsigned char *", most=int, last=Py_ssize_t, offset=Py_ssize_t, state=int,
-               ended_ms="unsigned long long", reason=int, is_later=bint)
+@cython.locals(
+    p="unsigned char *", max_state=int, last_leg=Py_ssize_t, offset=Py_ssize_t, state=int,
+    ended_ms="unsigned long long", reason=int, is_later=bint,
+)
 cdef int _derive_state_from_legs(bytearray draft) except -1
 
 
@@ -93,7 +97,7 @@ cdef class DialogCodec(RecordCodec):
     cpdef bint is_valid_body(self, bytes body) except -1
     cpdef unsigned long long highest_version(self, bytes body) except? 0
     @cython.locals(checksum="unsigned long long", version="unsigned long long",
-                   fingerprint="unsigned long long", ended=bint)
+                   fingerprint="unsigned long long", has_ended=bint)
     cpdef int compute_fingerprints(self, bytes body) except -1
     cpdef bytes merge(self, bytes local, bytes remote)
     cpdef bytes remove_expired_parts(

@@ -175,12 +175,12 @@ def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
     did = read_dialog_id(remote)
     our_did = read_dialog_id(local)
     if did == our_did or not _is_same_call(remote, local):
-        left = get_u64(remote, CREATED_MS_OFFSET)
-        right = get_u64(local, CREATED_MS_OFFSET)
-        if left != right:
+        remote_value = get_u64(remote, CREATED_MS_OFFSET)
+        local_value = get_u64(local, CREATED_MS_OFFSET)
+        if remote_value != local_value:
             if _is_answer_of_same_invite(remote, local) or _is_answer_of_same_invite(local, remote):
                 return get_u64(remote, ANSWERED_MS_OFFSET) > 0
-            return left > right
+            return remote_value > local_value
         if did != our_did:
             return did > our_did
     elif remote[STATE_OFFSET] + local[STATE_OFFSET] == STATE_UNCONFIRMED + STATE_EARLY:
@@ -188,21 +188,21 @@ def is_peer_record_newer(remote: bytes, local: bytes) -> bool:
     outcome_order = compare_outcome_certainty(remote, local)
     if outcome_order:
         return outcome_order > 0
-    left = cdr_write_progress(remote)
-    right = cdr_write_progress(local)
-    if left != right:
-        return left > right
+    remote_value = cdr_write_progress(remote)
+    local_value = cdr_write_progress(local)
+    if remote_value != local_value:
+        return remote_value > local_value
     is_other_owner = get_u16(remote, OWNER_NODE_OFFSET) != get_u16(local, OWNER_NODE_OFFSET)
     if is_other_owner and _is_bridged(remote) != _is_bridged(local):
         return _is_bridged(remote)
-    left = get_u64(remote, VERSION_OFFSET)
-    right = get_u64(local, VERSION_OFFSET)
-    if left != right:
-        return left > right
-    left = get_u16(remote, OWNER_NODE_OFFSET)
-    right = get_u16(local, OWNER_NODE_OFFSET)
-    if left != right:
-        return left > right
+    remote_value = get_u64(remote, VERSION_OFFSET)
+    local_value = get_u64(local, VERSION_OFFSET)
+    if remote_value != local_value:
+        return remote_value > local_value
+    remote_value = get_u16(remote, OWNER_NODE_OFFSET)
+    local_value = get_u16(local, OWNER_NODE_OFFSET)
+    if remote_value != local_value:
+        return remote_value > local_value
     return remote > local
 
 
@@ -213,8 +213,8 @@ def _is_bridged(payload: bytes) -> bool:
 
 def _is_same_call(remote: bytes, local: bytes) -> bool:
     """Return True if two records belong to the same INVITE, even if two nodes handled it."""
-    number = get_u64(remote, DIALOG_ID_OFFSET)
-    if number != get_u64(local, DIALOG_ID_OFFSET):
+    remote_id = get_u64(remote, DIALOG_ID_OFFSET)
+    if remote_id != get_u64(local, DIALOG_ID_OFFSET):
         return False
     return remote[DIALOG_ID_OFFSET + 7] & 0x80 != 0 or read_dialog_id(remote) == read_dialog_id(
         local
@@ -289,18 +289,18 @@ def _with_earlier_answer(
     `leg_offset` and `loser_leg_offset` are the leg's offsets in `winner` and in the discarded
     replica `loser`.
     """
-    remote = read_time_without_clock_step(
+    loser_answer_ms = read_time_without_clock_step(
         loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
     )
-    if remote >= read_time_without_clock_step(
+    if loser_answer_ms >= read_time_without_clock_step(
         winner, leg_offset + LEG_ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
     ):
         return winner
-    is_given_up = (
+    is_abandoned = (
         loser[loser_leg_offset + LEG_STATE_OFFSET] == STATE_DELETED
         and not loser[loser_leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN
     )
-    if is_given_up and get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET) < get_u64(
+    if is_abandoned and get_u64(loser, loser_leg_offset + LEG_ENDED_MS_OFFSET) < get_u64(
         winner, leg_offset + LEG_ANSWERED_MS_OFFSET
     ):
         return winner  # a new answer has revived the call
@@ -374,15 +374,15 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         leg = find_leg_offset(winner, read_leg_string(loser, offset, LEG_TAG_INDEX))
         if leg >= 0:
-            is_further = (
+            is_ahead = (
                 p[offset + LEG_STATE_OFFSET] >= STATE_CONFIRMED
                 or p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN != 0
             ) and _has_later_leg_state(w, leg, p, offset)
-            if is_further or _has_higher_cseq(w, leg, p, offset):
+            if is_ahead or _has_higher_cseq(w, leg, p, offset):
                 if draft is None:
                     draft = mutable_copy(winner)
                 _copy_higher_cseqs(draft, leg, p, offset)
-                if is_further:
+                if is_ahead:
                     _copy_leg_progress(draft, leg, p, offset)
         offset += LEG_HEADER_BYTES
     if draft is None or immutable_copy(draft) == winner:
@@ -504,10 +504,10 @@ def _has_later_leg_state(
         STATE_DELETED,
     ):
         return True  # if the leg is early, that node saw the BYE but not the 2xx
-    answered = get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET)
+    answered_ms = get_u64(loser, loser_leg_offset + LEG_ANSWERED_MS_OFFSET)
     return (
         loser[loser_leg_offset + LEG_STATE_OFFSET] > state
-        and 0 < get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET) <= answered
+        and 0 < get_u64(winner, leg_offset + LEG_ANSWERED_MS_OFFSET) <= answered_ms
     )
 
 
@@ -544,24 +544,26 @@ def _derive_state_from_legs(draft: bytearray) -> int:
     p = draft
     if not get_u64(p, ANSWERED_MS_OFFSET):
         return 0
-    most, last = 0, RECORD_HEADER_BYTES
+    max_state, last_leg = 0, RECORD_HEADER_BYTES
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         state = p[offset + LEG_STATE_OFFSET]
         if state in (STATE_AWAITING_ACK, STATE_CONFIRMED):
-            most = max(most, state)
-        is_later = get_u64(p, offset + LEG_ENDED_MS_OFFSET) > get_u64(p, last + LEG_ENDED_MS_OFFSET)
+            max_state = max(max_state, state)
+        is_later = get_u64(p, offset + LEG_ENDED_MS_OFFSET) > get_u64(
+            p, last_leg + LEG_ENDED_MS_OFFSET
+        )
         if get_u64(p, offset + LEG_ANSWERED_MS_OFFSET) and (
-            is_later or not get_u64(p, last + LEG_ANSWERED_MS_OFFSET)
+            is_later or not get_u64(p, last_leg + LEG_ANSWERED_MS_OFFSET)
         ):
-            last = offset
+            last_leg = offset
         offset += LEG_HEADER_BYTES
-    if most:
-        draft[STATE_OFFSET] = most
+    if max_state:
+        draft[STATE_OFFSET] = max_state
         return 0
     ended_ms, reason = (
-        get_u64(p, last + LEG_ENDED_MS_OFFSET),
-        get_u16(p, last + LEG_END_REASON_OFFSET),
+        get_u64(p, last_leg + LEG_ENDED_MS_OFFSET),
+        get_u16(p, last_leg + LEG_END_REASON_OFFSET),
     )
     end_all_legs(draft, reason, ended_ms)
     put_u32(draft, NEXT_CHECK_TIME_OFFSET, ended_ms // 1000 + DELETE_DELAY_AFTER_MERGE_S)
@@ -603,9 +605,9 @@ class DialogCodec(RecordCodec):
         checksum = crc32(body)
         version = get_u64(body, VERSION_OFFSET)
         fingerprint = mix64(mix64(version ^ checksum) ^ get_u16(body, OWNER_NODE_OFFSET) ^ checksum)
-        ended = body[STATE_OFFSET] == STATE_DELETED
-        self.live_data_fingerprint = 0 if ended else fingerprint
-        self.tombstone_fingerprint = fingerprint if ended else 0
+        has_ended = body[STATE_OFFSET] == STATE_DELETED
+        self.live_data_fingerprint = 0 if has_ended else fingerprint
+        self.tombstone_fingerprint = fingerprint if has_ended else 0
         return 0
 
     def merge(self, local: bytes, remote: bytes) -> bytes:

@@ -13,7 +13,7 @@ cpdef bytes remote_target(Message message)
 @cython.locals(index=int, data="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t)
 cpdef bint has_contact_uri(Message message, bytes uri) except -1
 cpdef bytes routes_to_caller(Message request)
-@cython.locals(first=int, ours=bytes, above=list, value=bytes)
+@cython.locals(first_index=int, did_param=bytes, routes=list, value=bytes)
 cpdef bytes routes_to_callee(Message response, bytes did)
 @cython.locals(data=bytes, start=Py_ssize_t, offset=Py_ssize_t, end=Py_ssize_t)
 cdef bint _is_own_record_route(Message response, int first_header_index, bytes did) except -1

@@ -62,18 +62,18 @@ def routes_to_callee(response: Message, did: bytes) -> bytes:
     """Return the route set towards the callee: a response's Record-Route values above this server's
     own, in reverse order.
     """
-    first = response.first_header_index(RECORD_ROUTE)
-    if first < 0:
+    first_index = response.first_header_index(RECORD_ROUTE)
+    if first_index < 0:
         return b""
-    if _is_own_record_route(response, first, did):  # the common case
+    if _is_own_record_route(response, first_index, did):  # the common case
         return b""
-    ours = b";did=" + did
-    above: list[bytes] = []
+    did_param = b";did=" + did
+    routes: list[bytes] = []
     for value in response.values(RECORD_ROUTE):
-        if value.find(ours) >= 0:
-            above.reverse()
-            return _join_route_values(above)
-        above.append(value)
+        if value.find(did_param) >= 0:
+            routes.reverse()
+            return _join_route_values(routes)
+        routes.append(value)
     return b""
 
 

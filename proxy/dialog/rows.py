@@ -95,8 +95,8 @@ def _main_callee_leg(record: DialogRecord) -> Leg:
     """Return the one callee leg that goes into the call's row of the `dialog` table. That is the
     first confirmed leg, or else the first leg.
     """
-    up = (leg for leg in record.callees if leg.is_confirmed)
-    return next(up, record.callees[0] if record.callees else Leg())
+    confirmed = (leg for leg in record.callees if leg.is_confirmed)
+    return next(confirmed, record.callees[0] if record.callees else Leg())
 
 
 def dialog_row(record: DialogRecord) -> DialogRow:
@@ -131,7 +131,7 @@ def dialog_row(record: DialogRecord) -> DialogRow:
         "script_flags": None,
         "module_flags": 0,
         "flags": OPENSIPS_REQUIRED_FLAGS
-        | sum(theirs for theirs, ours in FLAG_BY_OPENSIPS_BIT.items() if record.flags & ours),
+        | sum(bit for bit, flag in FLAG_BY_OPENSIPS_BIT.items() if record.flags & flag),
         "rt_on_answer": None,
         "rt_on_timeout": None,
         "rt_on_hangup": None,
@@ -158,9 +158,9 @@ def read_row_version(row: Mapping[str, Any]) -> int:
     The result is 0 if the column does not start with one, because another program wrote the row.
     """
     blob = _bytes_from_column(row["vars"])
-    for mark in (VARS_COLUMN_PREFIX, LEGACY_VARS_COLUMN_PREFIX):
-        digits = blob[len(mark) : len(mark) + 16]
-        if blob.startswith(mark) and len(digits) == 16 and not digits.strip(HEX_DIGITS):
+    for prefix in (VARS_COLUMN_PREFIX, LEGACY_VARS_COLUMN_PREFIX):
+        digits = blob[len(prefix) : len(prefix) + 16]
+        if blob.startswith(prefix) and len(digits) == 16 and not digits.strip(HEX_DIGITS):
             return int(digits, 16)
     return 0
 
@@ -187,17 +187,17 @@ def dialog_record_from_row(
     `CorruptRecord` if the row is not a valid dialog or contains text that is unsafe in a SIP
     message.
     """
-    listed = list(parse_opensips_typed_list(_bytes_from_column(row["vars"])))
-    texts = {name: value for name, _, value in listed}
+    row_variables = list(parse_opensips_typed_list(_bytes_from_column(row["vars"])))
+    texts = {name: value for name, _, value in row_variables}
     record = _decode_embedded_record(texts.get(EMBEDDED_RECORD_VARIABLE, b""))
-    wrote = record is not None
+    is_own_row = record is not None
     if record is None:
         record = _record_from_opensips_row(row, texts) if local_record is None else local_record
-    expected_row: Mapping[str, Any] = dialog_row(record) if wrote or local_record else {}
-    before = encode(record) if wrote else b""
-    is_emptied = record is local_record and not listed
+    expected_row: Mapping[str, Any] = dialog_row(record) if is_own_row or local_record else {}
+    old_payload = encode(record) if is_own_row else b""
+    is_emptied = record is local_record and not row_variables
     leg = _main_callee_leg(record)
-    for column, take in _COLUMN_READERS.items():
+    for column, read_column in _COLUMN_READERS.items():
         value, expected = row[column], expected_row.get(column, "\0")
         if is_emptied and column == "profiles":
             continue
@@ -205,19 +205,19 @@ def dialog_record_from_row(
             _normalize_column_text(expected),
             _to_ascii(expected),
         ):
-            take(record, leg, value)
+            read_column(record, leg, value)
     if not is_emptied:
         variables = {
             name: value for name, value in texts.items() if name not in VARIABLES_IGNORED_ON_LOAD
         }
         if opensips_data := extract_opensips_data(
-            row, KNOWN_OPENSIPS_FLAGS, listed, _bytes_from_column(row["profiles"])
+            row, KNOWN_OPENSIPS_FLAGS, row_variables, _bytes_from_column(row["profiles"])
         ):
             variables[OPENSIPS_DATA_VARIABLE] = opensips_data
         variables = _variables_within_limits(variables.items())
         if variables != record.variables:
             record.variables = variables
-    if _encode_validated(record) != before:
+    if _encode_validated(record) != old_payload:
         record.version = 0
     return record
 
@@ -240,13 +240,13 @@ def _record_from_opensips_row(
     )
     if not call_id or not tag or not to_tag:
         raise CorruptRecord("a row of dialog has no Call-ID or tag")
-    started = _int_from_column(row["start_time"]) * 1_000
+    started_ms = _int_from_column(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
         dialog_id_number=at.OPENSIPS_DIALOG_ID_BIT
         | _int_from_column(row["dlg_id"], at.OPENSIPS_DIALOG_ID_BIT - 1),
-        created_ms=started,
-        answered_ms=started,
+        created_ms=started_ms,
+        answered_ms=started_ms,
         from_uri=_bytes_from_column(row["from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         to_uri=_bytes_from_column(row["to_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
         mangled_from_uri=_bytes_from_column(row["mangled_from_uri"])[: bounds.MAX_DIALOG_URI_BYTES],
@@ -256,11 +256,11 @@ def _record_from_opensips_row(
     leg = Leg(
         tag=to_tag,
         socket=from_opensips_socket(_bytes_from_column(row["callee_sock"])),
-        answered_at_ms=started,
+        answered_at_ms=started_ms,
     )
     if _int_from_column(row["flags"]) & OPENSIPS_REINVITE_PING:
-        for side, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
-            side.sdp = (
+        for party, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
+            party.sdp = (
                 variables.get(name, b"")
                 if len(variables.get(name, b"")) <= bounds.MAX_DIALOG_SDP_BYTES
                 else b""
@@ -325,9 +325,9 @@ def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
 
 
 def _read_flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    theirs = _int_from_column(value)
+    opensips_flags = _int_from_column(value)
     record.flags &= ~FLAGS_SHARED_WITH_OPENSIPS
-    record.flags |= sum(ours for bit, ours in FLAG_BY_OPENSIPS_BIT.items() if theirs & bit)
+    record.flags |= sum(flag for bit, flag in FLAG_BY_OPENSIPS_BIT.items() if opensips_flags & bit)
 
 
 _COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
@@ -356,7 +356,7 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     not fit, SDP and early legs are left out of the encoded record. Raise `CorruptRecord` if it is
     still too large.
     """
-    mark = b"%b%016x|" % (VARS_COLUMN_PREFIX, record.version)
+    prefix = b"%b%016x|" % (VARS_COLUMN_PREFIX, record.version)
     opensips_data = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
     pairs = [
         (name, value) for name, value in record.variables.items() if name not in RESERVED_VARIABLES
@@ -370,15 +370,15 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
     )
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
     payload = copy_with_extension(encode(record), b"branches", b"")
-    room = (
-        MAX_VARS_COLUMN_BYTES - len(mark) - len(variables) - len(EMBEDDED_RECORD_VARIABLE) - 16
+    free_bytes = (
+        MAX_VARS_COLUMN_BYTES - len(prefix) - len(variables) - len(EMBEDDED_RECORD_VARIABLE) - 16
     ) // 4 * 3 - len(record.key)
-    if len(payload) > room:
+    if len(payload) > free_bytes:
         payload = encode(_copy_without_sdp_and_early_legs(record, payload))
-    if len(payload) > room:
+    if len(payload) > free_bytes:
         raise CorruptRecord(f"a dialog of {len(payload)} bytes is too large for a row")
     blob = len(record.key).to_bytes(2, "big") + record.key + payload
-    return b"%b%b#1#%b|%b" % (mark, EMBEDDED_RECORD_VARIABLE, b64encode(blob), variables)
+    return b"%b%b#1#%b|%b" % (prefix, EMBEDDED_RECORD_VARIABLE, b64encode(blob), variables)
 
 
 def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> DialogRecord:
@@ -387,8 +387,8 @@ def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> Di
     dialog_record.callees = [
         leg for leg in dialog_record.callees if leg.is_confirmed
     ] or dialog_record.callees[:1]
-    for side in (dialog_record.caller, *dialog_record.callees):
-        side.sdp = b""
+    for party in (dialog_record.caller, *dialog_record.callees):
+        party.sdp = b""
     return dialog_record
 
 
@@ -399,10 +399,10 @@ def _encode_validated(record: DialogRecord) -> bytes:
     """Encode a dialog record that was read from the database; raise `CorruptRecord` if invalid."""
     try:
         payload = encode(record)
-        possible = record.key.count(b"\0") == 1 and is_valid_dialog_entry(record.key, payload)
+        is_valid = record.key.count(b"\0") == 1 and is_valid_dialog_entry(record.key, payload)
     except (ValueError, OverflowError):  # a number too large for its field
-        possible = False
-    if not possible:
+        is_valid = False
+    if not is_valid:
         raise CorruptRecord("the dialog row has invalid values")
     return payload
 
@@ -411,16 +411,17 @@ def _variables_within_limits(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes
     """Return the dialog variables in `pairs` as a dict, without those that would exceed a dialog
     record's size limit.
     """
-    limited: dict[bytes, bytes] = {}
+    accepted: dict[bytes, bytes] = {}
     size = 0
     for name, value in pairs:
-        grown = size + len(name) + len(value)
+        new_size = size + len(name) + len(value)
         fits = (
-            grown + PAIR_LENGTH_BYTES * (len(limited) + 1) <= bounds.MAX_DIALOG_VARS_ENCODED_BYTES
+            new_size + PAIR_LENGTH_BYTES * (len(accepted) + 1)
+            <= bounds.MAX_DIALOG_VARS_ENCODED_BYTES
         )
-        if fits and grown <= bounds.MAX_DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
-            limited[name], size = value, grown
-    return limited
+        if fits and new_size <= bounds.MAX_DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
+            accepted[name], size = value, new_size
+    return accepted
 
 
 def _truncate_to_column(column: str, value: bytes) -> str:

@@ -51,15 +51,15 @@ SessionTimersByLeg = dict[bool, SessionTimer]  # key: True for the caller's leg
 
 def decode_session_timer(text: bytes) -> SessionTimer:
     """Parse a session timer serialized by `SessionTimer.encode`."""
-    seconds, since, method = text.split(b" ")
-    return SessionTimer(int(seconds), int(since), method)
+    seconds, refreshed_at, method = text.split(b" ")
+    return SessionTimer(int(seconds), int(refreshed_at), method)
 
 
 def decode_session_timers(text: bytes) -> SessionTimersByLeg:
     """Parse the session timers of both legs from a dialog record's field."""
     return {
-        IS_CALLER_BY_PARTY_NAME[side]: decode_session_timer(value)
-        for side, value in decode_pairs(text)
+        IS_CALLER_BY_PARTY_NAME[party]: decode_session_timer(value)
+        for party, value in decode_pairs(text)
     }
 
 
@@ -67,9 +67,9 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
     """Serialize the session timers of both legs for a dialog record."""
     return encode_pairs(
         [
-            (side, timers[own].encode())
-            for side, own in IS_CALLER_BY_PARTY_NAME.items()
-            if own in timers
+            (party, timers[is_caller].encode())
+            for party, is_caller in IS_CALLER_BY_PARTY_NAME.items()
+            if is_caller in timers
         ]
     )
 
@@ -77,7 +77,7 @@ def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
 def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
     """Return the session timers of the parties that are still in the call."""
     timers = decode_session_timers(record.session_timers) if record.session_timers else {}
-    return {side: timer for side, timer in timers.items() if is_party_present(record, side)}
+    return {party: timer for party, timer in timers.items() if is_party_present(record, party)}
 
 
 def record_session_refresh(
@@ -94,7 +94,7 @@ def record_session_refresh(
     timer = timers.get(to_caller)
     if timer is None:
         return False
-    since = now + retry_after_s - timer.interval_s // 2 if retry_after_s else now
-    timers[to_caller] = timer._replace(refreshed_at=since)
+    refreshed_at = now + retry_after_s - timer.interval_s // 2 if retry_after_s else now
+    timers[to_caller] = timer._replace(refreshed_at=refreshed_at)
     record.session_timers = encode_session_timers(timers)
     return True

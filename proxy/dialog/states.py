@@ -149,8 +149,8 @@ def flatten_transitions() -> bytes:
 
     The byte at `state * DIALOG_EVENT_COUNT + event` is the next state; 0 ignores the event.
     """
-    flat = bytearray((max(DialogState) + 1) * DIALOG_EVENT_COUNT)
+    table = bytearray((max(DialogState) + 1) * DIALOG_EVENT_COUNT)
     for state, row in DIALOG_TRANSITIONS.items():
-        for event, to in row.items():
-            flat[state * DIALOG_EVENT_COUNT + event] = to or 0
-    return bytes(flat)
+        for event, next_state in row.items():
+            table[state * DIALOG_EVENT_COUNT + event] = next_state or 0
+    return bytes(table)

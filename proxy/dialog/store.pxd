@@ -65,6 +65,6 @@ cdef class DialogStore:
     cpdef count_commit_error(self, object error)
 
 
-@cython.locals(p="const unsigned char *", due="long long", answered=bint)
+@cython.locals(p="const unsigned char *", due_at="long long", is_answered=bint)
 cpdef bint is_dialog_long_overdue(bytes payload, long long now_s) except *
 cpdef unsigned long long dialog_record_version(bytes payload) except? 0

@@ -163,8 +163,13 @@ class DialogStore:
         tag = read_dialog_string(payload, SHARING_TAG_INDEX)
         p = payload
         owner = get_u16(p, OWNER_NODE_OFFSET)
-        is_open = self.rules.anycast and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
-        if is_open and get_u32(p, NEXT_CHECK_TIME_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S:
+        prefers_creator = (
+            self.rules.anycast and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+        )
+        if (
+            prefers_creator
+            and get_u32(p, NEXT_CHECK_TIME_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S
+        ):
             owner = get_u16(p, DIALOG_ID_NODE_OFFSET)
         if self.cluster.is_responsible_for(tag, owner):
             return True
@@ -288,9 +293,9 @@ class DialogStore:
         for _ in range(min(len(self.changes_awaiting_replication), COMMIT_RETRY_BATCH_SIZE)):
             self.changes_awaiting_replication.popleft()()
         for _ in range(len(self.commit_retry_queue)):
-            before = len(self.commit_retry_queue)
+            queued_count = len(self.commit_retry_queue)
             self.commit_retry_queue.popleft()()
-            if len(self.commit_retry_queue) == before:
+            if len(self.commit_retry_queue) == queued_count:
                 return
 
     def remove_record(self, key: bytes, commit_stamp: int) -> bool:
@@ -320,8 +325,8 @@ def is_dialog_long_overdue(payload: bytes, now_s: int) -> bool:
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
     """
     p = payload
-    due = get_u32(p, NEXT_CHECK_TIME_OFFSET)
-    answered = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_AWAITING_ACK
-    if answered and not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
-        due = get_u32(p, TIMEOUT_AT_OFFSET)
-    return 0 < due <= now_s - ABANDONED_AFTER_S
+    due_at = get_u32(p, NEXT_CHECK_TIME_OFFSET)
+    is_answered = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_AWAITING_ACK
+    if is_answered and not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
+        due_at = get_u32(p, TIMEOUT_AT_OFFSET)
+    return 0 < due_at <= now_s - ABANDONED_AFTER_S

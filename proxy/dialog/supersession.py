@@ -31,8 +31,8 @@ def is_cdr(value: object) -> bool:
     if not isinstance(value, dict) or "did" not in value:
         return False
     end = value.get("end") or 0
-    is_time = isinstance(end, int | float) and 0 <= end < MAX_CALL_END_TIME_MS / 1_000
-    return is_time and isinstance(value.get("inferred") or [], list)
+    is_valid_time = isinstance(end, int | float) and 0 <= end < MAX_CALL_END_TIME_MS / 1_000
+    return is_valid_time and isinstance(value.get("inferred") or [], list)
 
 
 def call_key_of_cdr(cdr: CdrFields) -> str:

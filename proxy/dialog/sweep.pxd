@@ -23,8 +23,10 @@ cdef class DialogSweep:
     @cython.locals(dialog=Dialog, payload=bytes, state=int)
     cdef _process_due_dialog(self, bytes key)
     cdef bint _must_delay_cdr_for_peer(self, bytes payload) except -1
-    @cython.locals(store=DialogStore, key=bytes, seen=bytes, version="unsigned long long",
-                   early="unsigned long long", has_room=bint)
+    @cython.locals(
+        store=DialogStore, key=bytes, scanned_payload=bytes, version="unsigned long long",
+        early_cutoff="unsigned long long", has_capacity=bint,
+    )
     cpdef Py_ssize_t sweep_tombstones(
         self, unsigned long long cutoff_version, unsigned long long replicated_version=*
     ) except -1

@@ -106,7 +106,7 @@ class DialogSweep:
     def process_due_dialogs(self) -> int:
         """Handle every dialog whose next-check time has passed, and return how many there were."""
         store = self.tracker.store
-        seen = 0
+        checked_count = 0
         is_in_sync = store.peer_replication_state() == PEERS_IN_SYNC
         self._sweeps_since_peer_sync = self._sweeps_since_peer_sync + 1 if is_in_sync else 0
         if not is_in_sync or self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC:
@@ -118,10 +118,10 @@ class DialogSweep:
             )
             for key in keys:
                 self._process_due_dialog(key)
-            seen += len(keys)
+            checked_count += len(keys)
             self.on_batch_done()
         self.on_sweep_done()
-        return seen
+        return checked_count
 
     def _process_due_dialog(self, key: bytes) -> None:
         """Handle the dialog with this key, whose next-check time has passed.
@@ -159,11 +159,13 @@ class DialogSweep:
         need it.
         """
         store, key = self.tracker.store, message_entry.key
-        seen = read_unmatched_message(key, message_entry.encoded_record)
-        is_settled, ended = (True, None) if seen is None else apply_unmatched_message(store, seen)
-        if ended is not None:
-            self.on_call_cleanup_due(ended)
-        if not is_settled and (
+        unmatched = read_unmatched_message(key, message_entry.encoded_record)
+        is_applied, ended_dialog = (
+            (True, None) if unmatched is None else apply_unmatched_message(store, unmatched)
+        )
+        if ended_dialog is not None:
+            self.on_call_cleanup_due(ended_dialog)
+        if not is_applied and (
             self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC
             or key not in self._unapplied_message_keys
         ):
@@ -179,8 +181,8 @@ class DialogSweep:
 
         The wait ends early if the dialog table is nearly full.
         """
-        is_settled = self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC
-        if is_settled and self.tracker.store.peer_replication_state() == PEERS_IN_SYNC:
+        has_swept_enough = self._sweeps_since_peer_sync >= SWEEPS_AFTER_PEER_RESYNC
+        if has_swept_enough and self.tracker.store.peer_replication_state() == PEERS_IN_SYNC:
             return False
         return not self.is_table_nearly_full
 
@@ -195,13 +197,13 @@ class DialogSweep:
           receive the failure response again.
         - A split brain was seen, so the peer has been handling calls too.
         """
-        is_doubtful = self._has_seen_split_brain or is_outcome_inferred(payload)
-        if not is_doubtful and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC:
-            is_doubtful = self._peer_sync_times.may_be_ringing_on_peer(
+        is_uncertain = self._has_seen_split_brain or is_outcome_inferred(payload)
+        if not is_uncertain and self._sweeps_since_peer_sync < SWEEPS_AFTER_PEER_RESYNC:
+            is_uncertain = self._peer_sync_times.may_be_ringing_on_peer(
                 payload, self.tracker.store.rules
             )
-        is_sealed = get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
-        return is_doubtful and not is_sealed and self.is_waiting_for_peers
+        is_finalized = get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+        return is_uncertain and not is_finalized and self.is_waiting_for_peers
 
     @property
     def is_table_nearly_full(self) -> bool:
@@ -223,28 +225,30 @@ class DialogSweep:
         """
         store = self.tracker.store
         table = store.table
-        early = cutoff_version
+        early_cutoff = cutoff_version
         if self.is_table_nearly_full:
-            early = max(
+            early_cutoff = max(
                 cutoff_version, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSION_CLOCK_TICKS_PER_SECOND
             )
-        has_room = table.count < MAX_TABLE_FILL_FRACTION * table.capacity
+        has_capacity = table.count < MAX_TABLE_FILL_FRACTION * table.capacity
         rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
-        for key, seen in rows:
-            if not is_record_well_formed(seen) or not is_dialog_tombstone(seen):
+        for key, scanned_payload in rows:
+            if not is_record_well_formed(scanned_payload) or not is_dialog_tombstone(
+                scanned_payload
+            ):
                 continue
-            version = dialog_record_version(seen)
-            if version >= early:
+            version = dialog_record_version(scanned_payload)
+            if version >= early_cutoff:
                 continue
             is_needed = version >= replicated_version and (
-                is_unmatched_message_record(seen)
-                or self._peer_sync_times.is_call_known_to_peers(seen)
+                is_unmatched_message_record(scanned_payload)
+                or self._peer_sync_times.is_call_known_to_peers(scanned_payload)
             )
             payload, commit_stamp = store.read_record(key)
             if (
-                not (is_needed and has_room)
-                and payload == seen
+                not (is_needed and has_capacity)
+                and payload == scanned_payload
                 and store.remove_record(key, commit_stamp)
             ):
                 removed += 1

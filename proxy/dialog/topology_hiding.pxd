@@ -26,12 +26,14 @@ cdef class TopologyHidingState:
 @cython.locals(hiding_field=bytes)
 cpdef TopologyHidingState read_hiding_state(bytes payload, Py_ssize_t leg_offset)
 cpdef bytes _read_hiding_field(bytes payload)
-@cython.locals(ours=bytes, flags=bytes, prefix=bytes, used=bytes, common=bytes, space=int)
+@cython.locals(
+    own_routes=bytes, flags=bytes, prefix=bytes, cseq_offset=bytes, shared_fields=bytes, space=int
+)
 cdef TopologyHidingState _parse_hiding_state(
     bytes hiding_field, bytes tag, bytes to_caller, bytes to_callee
 )
 cpdef bint record_has_own_routes(bytes payload, bytes tag, TopologyHidingState hiding) except -1
-@cython.locals(known=dict, fields=dict)
+@cython.locals(pairs=dict, fields=dict)
 cpdef dict hiding_state_extension_fields(
     bytes tag, TopologyHidingState hiding, bytes call_id, bytes payload
 )

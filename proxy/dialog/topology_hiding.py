@@ -110,8 +110,8 @@ class TopologyHidingState:
         """
         if not self.is_b2bua:
             return 0
-        of_caller, _, of_callee = self.flags.strip(ALL_HIDING_FLAG_LETTERS).partition(b"/")
-        return int((of_caller if to_callee else of_callee) or 0)
+        caller_offset, _, callee_offset = self.flags.strip(ALL_HIDING_FLAG_LETTERS).partition(b"/")
+        return int((caller_offset if to_callee else callee_offset) or 0)
 
 
 def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> TopologyHidingState | None:
@@ -156,14 +156,16 @@ def _read_hiding_field(payload: bytes) -> bytes:
 def _parse_hiding_state(
     hiding_field: bytes, tag: bytes, to_caller: bytes, to_callee: bytes
 ) -> TopologyHidingState | None:
-    ours = find_pair_value(hiding_field, tag)
-    if ours is None:
+    own_routes = find_pair_value(hiding_field, tag)
+    if own_routes is None:
         return None
-    common = find_pair_value(hiding_field, b"") or b" "
-    space = find_text(common, b" ")
-    flags, prefix = (common, b"") if space < 0 else (common[:space], common[space + 1 :])
-    used = find_pair_value(hiding_field, tag + CSEQ_OFFSET_KEY_SUFFIX) or b""
-    return TopologyHidingState(flags + used, prefix, ours, to_caller, to_callee)
+    shared_fields = find_pair_value(hiding_field, b"") or b" "
+    space = find_text(shared_fields, b" ")
+    flags, prefix = (
+        (shared_fields, b"") if space < 0 else (shared_fields[:space], shared_fields[space + 1 :])
+    )
+    cseq_offset = find_pair_value(hiding_field, tag + CSEQ_OFFSET_KEY_SUFFIX) or b""
+    return TopologyHidingState(flags + cseq_offset, prefix, own_routes, to_caller, to_callee)
 
 
 def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
@@ -196,14 +198,14 @@ def hiding_state_extension_fields(
     """
     if record_has_own_routes(payload, tag, hiding):
         return {}
-    known = {name: value for name, value in decode_pairs(_read_hiding_field(payload))}  # noqa: C416
+    pairs = {name: value for name, value in decode_pairs(_read_hiding_field(payload))}  # noqa: C416
     # drop untracked early dialogs so that they cannot fill the record
-    if len(known) > 2 * MAX_DIALOG_LEGS:
-        for name in list(known):
+    if len(pairs) > 2 * MAX_DIALOG_LEGS:
+        for name in list(pairs):
             if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_KEY_SUFFIX)) < 0:
-                del known[name]
-    known[b""], known[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.own_routes
-    fields = {b"hidden": encode_pairs([*known.items()])}
+                del pairs[name]
+    pairs[b""], pairs[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.own_routes
+    fields = {b"hidden": encode_pairs([*pairs.items()])}
     if call_id:
         fields[b"call_id"] = call_id
     return fields
@@ -217,14 +219,14 @@ def cseq_offset_extension_fields(
     The offset makes the callee's first request, with CSeq `first_cseq`, reach the caller as CSeq 1.
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
-    known = dict(decode_pairs(_read_hiding_field(payload)))
+    pairs = dict(decode_pairs(_read_hiding_field(payload)))
     name = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_KEY_SUFFIX
-    if name in known:
+    if name in pairs:
         return {}
     is_first = get_u32(payload, leg_offset + LEG_CALLER_GENERATED_CSEQ_OFFSET) == 0
     return {
         b"hidden": encode_pairs(
-            [*known.items(), (name, b"/%d" % (first_cseq - 1 if is_first else 0))]
+            [*pairs.items(), (name, b"/%d" % (first_cseq - 1 if is_first else 0))]
         )
     }
 
@@ -277,9 +279,9 @@ def move_user_part_to_parameters(uri: bytes) -> bytes:
     if not contains_text(uri, b".th."):
         return uri
     user_part, _, host_part = uri.partition(b"@")
-    user_part, _, side = user_part.rpartition(b".th.")
+    user_part, _, direction = user_part.rpartition(b".th.")
     start = max(user_part.rfind(b"did."), user_part.rfind(b"thinfo."))
     if start < 0:
         return uri
     name, _, text = user_part[start:].partition(b".")
-    return b"sip:%b;%b=%b;th=%b" % (host_part, name, text, side)
+    return b"sip:%b;%b=%b;th=%b" % (host_part, name, text, direction)

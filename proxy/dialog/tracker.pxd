@@ -37,11 +37,11 @@ cdef class DialogTracker:
 
     @cython.locals(store=DialogStore, key=bytes, payload=bytes, record=bytes,
                    commit_stamp="unsigned long long", _=int, branch="unsigned int", did=bytes,
-                   is_moved_aside=bint, record_key=bytes)
+                   is_rekeyed=bint, record_key=bytes)
     cpdef Dialog create(self, Message invite, bytes socket, unsigned int flags=*,
                         unsigned int lifetime=*, bytes source=*, bytes real_address=*,
                         bytes tag=*, bytes extensions=*)
-    @cython.locals(found=Dialog)
+    @cython.locals(dialog=Dialog)
     cpdef Dialog match_dialog(self, Message message, bytes did=*)
     @cython.locals(key=bytes, payload=bytes, commit_stamp="unsigned long long")
     cpdef Dialog match_invite(self, Message message, bytes branch, bytes did=*)
@@ -52,14 +52,16 @@ cdef class DialogTracker:
     cpdef bint delete_record_if_corrupt(self, bytes key) except *
     @cython.locals(payload=bytes)
     cpdef bint is_dialog_live(self, bytes did, unsigned int key_hash) except *
-    @cython.locals(store=DialogStore, rules=DialogTrackingSettings, floor="unsigned long long",
-                   created="unsigned long long")
+    @cython.locals(
+        store=DialogStore, rules=DialogTrackingSettings, min_version="unsigned long long",
+        created_ms="unsigned long long",
+    )
     cdef bytes _build_record(
         self, Message invite, bytes did, bytes old_record, unsigned int branch_hash, bytes socket,
         unsigned int flags, unsigned int lifetime, bytes source, bytes real_address,
         bytes sharing_tag, bytes extensions,
     )
-    @cython.locals(key=bytes, leg=Py_ssize_t, found=Dialog)
+    @cython.locals(key=bytes, leg=Py_ssize_t, dialog=Dialog)
     cdef Dialog _match_leg(self, Message message, bytes caller_tag, bytes callee_tag,
         bint from_caller,
                         bytes did)

@@ -111,7 +111,7 @@ class DialogTracker:
             if store.rules.anycast:
                 seed = mix64(fnv1a(invite.call_id, branch ^ invite.cseq))
                 did = shared_dialog_id(did, seed & U32_MASK)
-            is_moved_aside = False
+            is_rekeyed = False
             payload, commit_stamp = store.read_record(key)
             if payload is not None:
                 if not flags & FLAG_HAS_BRIDGE_STATE and _is_late_retransmission(
@@ -123,7 +123,7 @@ class DialogTracker:
                         return make_dialog(store, key, payload, commit_stamp)
                     did, flags = read_dialog_id(payload), flags | FLAG_INVITE_REROUTED
                 elif payload[STATE_OFFSET] != STATE_DELETED:
-                    is_moved_aside, commit_stamp = True, 0  # a live call must never be overwritten
+                    is_rekeyed, commit_stamp = True, 0  # a live call must never be overwritten
                 elif get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
                 elif self._rekey_ended_dialog(key, payload, commit_stamp):
@@ -134,7 +134,7 @@ class DialogTracker:
                 invite, did, payload, branch, socket, flags, lifetime, source, real_address, tag,
                 extensions,
             )  # fmt: skip
-            record_key = key + b"\0" + format_dialog_id(record) if is_moved_aside else key
+            record_key = key + b"\0" + format_dialog_id(record) if is_rekeyed else key
             commit_stamp = store.commit_record(record_key, commit_stamp, record)
             if commit_stamp > WRITE_FAILED_COMMIT_STAMP:
                 store.counters.add(PROCESSED_DIALOGS, 1)
@@ -151,13 +151,13 @@ class DialogTracker:
         """
         if not message.to_tag:
             return None
-        found = self._match_leg(message, message.from_tag, message.to_tag, True, did)
-        if found is None:
-            found = self._match_leg(message, message.to_tag, message.from_tag, False, did)
-        if found is None and self.store.rules.replicated and _is_final_bye_response(message):
+        dialog = self._match_leg(message, message.from_tag, message.to_tag, True, did)
+        if dialog is None:
+            dialog = self._match_leg(message, message.to_tag, message.from_tag, False, did)
+        if dialog is None and self.store.rules.replicated and _is_final_bye_response(message):
             tags = message.from_tag, message.to_tag
             return placeholder_dialog(self.store, message.call_id, *tags)
-        return found
+        return dialog
 
     def match_invite(
         self, message: Message, branch: bytes, did: bytes = EMPTY_BYTES
@@ -187,10 +187,10 @@ class DialogTracker:
         store = self.store
         if store.peer_replication_state() != PEERS_IN_SYNC and self.match_dialog(response) is None:
             parties = response.call_id, response.from_tag, EMPTY_BYTES, False, EMPTY_BYTES
-            time = store.wall_ms, store.clock_step_ms()
+            timestamp = store.wall_ms, store.clock_step_ms()
             invite = response.cseq, response.status, self._branch_hash(branch, EMPTY_BYTES)
             apply_or_defer_unmatched_message(
-                store, UnmatchedMessage(DialogEvent.INVITE_FAILED, *parties, *time, *invite)
+                store, UnmatchedMessage(DialogEvent.INVITE_FAILED, *parties, *timestamp, *invite)
             )
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
@@ -245,19 +245,19 @@ class DialogTracker:
         """
         store = self.store
         rules = store.rules
-        floor = 0
-        created = store.wall_ms
+        min_version = 0
+        created_ms = store.wall_ms
         if old_record is not None:
-            floor = dialog_record_version(old_record)
-            created = _creation_time_after(old_record, did, store.wall_ms)
+            min_version = dialog_record_version(old_record)
+            created_ms = _creation_time_after(old_record, did, store.wall_ms)
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
             extensions += encode_pairs([(CLOCK_STEP_AT_START_FIELD, step)])
         return new_dialog_record(
             did,
-            store.version_clock.next_version(store.wall_ms, floor),
+            store.version_clock.next_version(store.wall_ms, min_version),
             rules.node,
-            created,
+            created_ms,
             store.wall + rules.setup_timeout_s,
             lifetime or rules.default_timeout,
             flags,
@@ -292,17 +292,17 @@ class DialogTracker:
         did: bytes,
     ) -> Dialog | None:
         key = dialog_key(message.call_id, caller_tag)
-        found = self.get_dialog(key)
-        if did and (found is None or found.did != did):
-            found = self.get_dialog(key + b"\0" + did)
-        if found is None:
+        dialog = self.get_dialog(key)
+        if did and (dialog is None or dialog.did != did):
+            dialog = self.get_dialog(key + b"\0" + did)
+        if dialog is None:
             return None
-        leg = find_leg_offset(found.encoded_record, callee_tag)
+        leg = find_leg_offset(dialog.encoded_record, callee_tag)
         if leg < 0:
             return None
-        found.callee_leg_offset = leg
-        found.from_caller = from_caller
-        return found
+        dialog.callee_leg_offset = leg
+        dialog.from_caller = from_caller
+        return dialog
 
     def _rekey_ended_dialog(self, key: bytes, payload: bytes, commit_stamp: int) -> bool:
         """Move an ended dialog to another table key, so that a retried INVITE can use its key.
@@ -321,8 +321,8 @@ class DialogTracker:
 
 def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:
     """Return the creation time for a record with the ID `did` that replaces `old_record`."""
-    created = get_u64(old_record, CREATED_MS_OFFSET)
-    return created if read_dialog_id(old_record) == did else max(created + 1, now_ms)
+    created_ms = get_u64(old_record, CREATED_MS_OFFSET)
+    return created_ms if read_dialog_id(old_record) == did else max(created_ms + 1, now_ms)
 
 
 def _is_retransmitted_invite(payload: bytes, cseq: int, branch_hash: int) -> bool:
@@ -359,11 +359,11 @@ def _is_late_retransmission(payload: bytes, cseq: int, branch_hash: int, now_ms:
         or get_u32(p, INVITE_CSEQ_OFFSET) != cseq
     ):
         return False
-    since = get_u64(p, ANSWERED_MS_OFFSET)
+    since_ms = get_u64(p, ANSWERED_MS_OFFSET)
     if p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CANCELLED:
-        since = get_u64(p, ENDED_MS_OFFSET)
-    is_over = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_DELETED
-    return is_over and since + RETRANSMISSION_WINDOW_MS > now_ms
+        since_ms = get_u64(p, ENDED_MS_OFFSET)
+    is_setup_over = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_DELETED
+    return is_setup_over and since_ms + RETRANSMISSION_WINDOW_MS > now_ms
 
 
 def _is_final_bye_response(message: Message) -> bool:

@@ -43,28 +43,30 @@ cdef class CalleeResponse:
     cdef bytes socket, destination, contact, real_address
     cdef int flags
 
-@cython.locals(data=bytes, text=bytes, start=int, end=int, is_whole=bint)
+@cython.locals(data=bytes, text=bytes, start=int, end=int, is_sdp_only=bint)
 cpdef bytes storable_sdp(Message message)
 @cython.locals(rest="long long")
 cpdef bint is_setup_timeout_recently_reset(bytes payload, DialogStore store) except *
-@cython.locals(p="const unsigned char *", state=int, to=int, tag=bytes, leg=Py_ssize_t,
+@cython.locals(p="const unsigned char *", state=int, next_state=int, tag=bytes, leg=Py_ssize_t,
                draft=bytearray, response=Message)
 cpdef bytearray record_after_1xx(
     bytes payload, DialogStore store, bytes did, CalleeResponse callee
 )
 @cython.locals(p="const unsigned char *", leg=Py_ssize_t, contact=bytes, routes=bytes, event=int,
                draft=bytearray, to=int, cseq="unsigned int", tag=bytes, response=Message,
-               reached=bytes, socket=bytes, destination=bytes)
+               address=bytes, socket=bytes, destination=bytes)
 cpdef bytearray record_after_2xx(bytes payload, DialogStore store, bytes did, CalleeResponse callee,
                               bint cancelled)
 cdef bytes _leg_contact(bytes payload, Py_ssize_t leg_offset)
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t)
 cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
-@cython.locals(p="unsigned char *", until="long long", flags="unsigned int")
+@cython.locals(p="unsigned char *", timeout_at="long long", flags="unsigned int")
 cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
-@cython.locals(p="const unsigned char *", q="unsigned char *", offset=Py_ssize_t, ends=bint,
-               draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long",
-               state=int, is_first_bye=bint)
+@cython.locals(
+    p="const unsigned char *", q="unsigned char *", offset=Py_ssize_t, ends_dialog=bint,
+    draft=bytearray, reason=int, has_higher_cseq=bint, is_successful=bint,
+    ended_ms="unsigned long long", state=int, is_first_bye=bint,
+)
 cpdef bytearray record_after_bye_response(bytes payload, DialogStore store, Py_ssize_t leg_offset,
     bint from_caller,
                           unsigned int cseq, int status, unsigned long long bye_received_ms,
@@ -74,8 +76,10 @@ cpdef bytearray record_after_ack(
     bytes payload, DialogStore store, Py_ssize_t leg_offset, bint has_missed_2xx, bint cancelled
 )
 cpdef bint is_bye_successful(int status) except -1
-@cython.locals(p="unsigned char *", flags="unsigned int", due="long long", answered="long long",
-               interval="long long")
+@cython.locals(
+    p="unsigned char *", flags="unsigned int", due_at="long long", answered_at="long long",
+    interval="long long",
+)
 cpdef bring_next_check_forward(bytearray draft, DialogStore store)
 @cython.locals(p="const unsigned char *")
 cdef bint _bye_implies_missed_2xx(
@@ -84,7 +88,7 @@ cdef bint _bye_implies_missed_2xx(
 @cython.locals(p="const unsigned char *", draft=bytearray)
 cpdef bytes copy_with_implied_answer(bytes payload, DialogStore store, Py_ssize_t leg_offset,
                              unsigned long long wall_ms, bint is_inferred)
-@cython.locals(p="unsigned char *", unanswered="unsigned int")
+@cython.locals(p="unsigned char *", pending_flags="unsigned int")
 cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,
             bint cancelled)
 cpdef bytes copy_with_remote_target(

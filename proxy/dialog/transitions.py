@@ -151,8 +151,8 @@ def storable_sdp(message: Message) -> bytes:
     if start == end:
         return EMPTY_BYTES
     data = message.data
-    is_whole = data[start] == SDP_FIRST_BYTE  # a multipart body starts with a boundary instead
-    text = data[start:end] if is_whole else extract_sdp(message)
+    is_sdp_only = data[start] == SDP_FIRST_BYTE  # a multipart body starts with a boundary instead
+    text = data[start:end] if is_sdp_only else extract_sdp(message)
     return text if len(text) <= MAX_DIALOG_SDP_BYTES else EMPTY_BYTES
 
 
@@ -172,9 +172,9 @@ def record_after_1xx(
     p = payload
     response = callee.response
     state = p[STATE_OFFSET]
-    to = TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_INVITE_1XX]
+    next_state = TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_INVITE_1XX]
     tag = response.to_tag
-    if not to:
+    if not next_state:
         return None
     leg = find_leg_offset(payload, tag) if tag else -1
     if leg < 0 and tag and p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
@@ -197,11 +197,11 @@ def record_after_1xx(
     elif leg >= 0 and p[leg + LEG_STATE_OFFSET] == STATE_DELETED:
         draft = mutable_copy(payload)
         draft[leg + LEG_STATE_OFFSET] = STATE_EARLY
-    elif to == state and is_setup_timeout_recently_reset(payload, store):
+    elif next_state == state and is_setup_timeout_recently_reset(payload, store):
         return None
     else:
         draft = mutable_copy(payload)
-    draft[STATE_OFFSET] = to
+    draft[STATE_OFFSET] = next_state
     put_u32(draft, NEXT_CHECK_TIME_OFFSET, store.wall + store.rules.setup_timeout_s)
     return draft
 
@@ -211,7 +211,7 @@ def record_after_2xx(
 ) -> bytearray | None:
     """Return the record updated for a forwarded 2xx, or None if nothing changes."""
     p = payload
-    response, contact, reached = callee.response, callee.contact, callee.real_address
+    response, contact, address = callee.response, callee.contact, callee.real_address
     socket, destination = callee.socket, callee.destination
     leg = find_leg_offset(payload, response.to_tag)
     if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(payload, leg))):
@@ -231,13 +231,13 @@ def record_after_2xx(
             payload = copy_with_leg_string(payload, leg, LEG_CONTACT_INDEX, contact)
         if read_leg_string(payload, leg, LEG_ROUTES_INDEX) != routes:
             payload = copy_with_leg_string(payload, leg, LEG_ROUTES_INDEX, routes)
-        if reached and read_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX) != reached:
-            payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX, reached)
+        if address and read_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX) != address:
+            payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS_INDEX, address)
     elif p[LEG_COUNT_OFFSET] < MAX_DIALOG_LEGS:
         leg = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
         cseq, tag = get_u32(p, INVITE_CSEQ_OFFSET), response.to_tag
         payload = copy_with_added_leg(
-            payload, STATE_AWAITING_ACK, cseq, 0, tag, contact, routes, socket, destination, reached
+            payload, STATE_AWAITING_ACK, cseq, 0, tag, contact, routes, socket, destination, address
         )
     else:
         leg = _find_reusable_leg(payload)
@@ -249,7 +249,7 @@ def record_after_2xx(
             (LEG_ROUTES_INDEX, routes),
             (LEG_SOCKET_INDEX, socket),
             (LEG_DESTINATION_INDEX, destination),
-            (LEG_REAL_ADDRESS_INDEX, reached),
+            (LEG_REAL_ADDRESS_INDEX, address),
         ):
             payload = copy_with_leg_string(payload, leg, field, text)
     if callee.flags & LEG_FLAG_STORE_SDP:
@@ -292,11 +292,11 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
     """
     p = draft
     draft[STATE_OFFSET] = STATE_AWAITING_ACK
-    until = store.wall + get_u32(p, LIFETIME_OFFSET)
+    timeout_at = store.wall + get_u32(p, LIFETIME_OFFSET)
     put_u64(p, ANSWERED_MS_OFFSET, store.wall_ms)
     put_u64(p, ENDED_MS_OFFSET, 0)
-    put_u32(p, TIMEOUT_AT_OFFSET, until)
-    put_u32(p, NEXT_CHECK_TIME_OFFSET, min(until, store.wall + ACK_TIMEOUT_S))
+    put_u32(p, TIMEOUT_AT_OFFSET, timeout_at)
+    put_u32(p, NEXT_CHECK_TIME_OFFSET, min(timeout_at, store.wall + ACK_TIMEOUT_S))
     if not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
         put_u16(p, END_REASON_OFFSET, 0)
     put_u16(p, END_STATUS_CODE_OFFSET, status)
@@ -320,16 +320,16 @@ def bring_next_check_forward(draft: bytearray, store: DialogStore) -> None:
         return
     intervals = store.rules.timer_settings
     if flags & ~OPTIONS_PING_FLAGS:
-        due = next_check_time(decode(b"", bytes(draft)), store.wall, intervals)
+        due_at = next_check_time(decode(b"", bytes(draft)), store.wall, intervals)
     else:
-        answered, interval = (
+        answered_at, interval = (
             get_u64(p, ANSWERED_MS_OFFSET) // 1000,
             intervals.options_ping_interval_s,
         )
-        due = answered + ((store.wall - answered) // interval + 1) * interval
-        if 0 < get_u32(p, NEXT_CHECK_TIME_OFFSET) < due:
+        due_at = answered_at + ((store.wall - answered_at) // interval + 1) * interval
+        if 0 < get_u32(p, NEXT_CHECK_TIME_OFFSET) < due_at:
             return
-    put_u32(p, NEXT_CHECK_TIME_OFFSET, due)
+    put_u32(p, NEXT_CHECK_TIME_OFFSET, due_at)
 
 
 def record_after_ack(
@@ -381,28 +381,28 @@ def record_after_bye_response(
     """
     if leg_offset < 0:
         return None
-    over = is_bye_successful(status)
-    if over and _bye_implies_missed_2xx(payload, store, leg_offset, from_caller):
+    is_successful = is_bye_successful(status)
+    if is_successful and _bye_implies_missed_2xx(payload, store, leg_offset, from_caller):
         payload = copy_with_implied_answer(payload, store, leg_offset, bye_received_ms, True)
     p = payload
     offset = leg_offset + (LEG_CALLER_CSEQ_OFFSET if from_caller else LEG_CALLEE_CSEQ_OFFSET)
-    rises = cseq > get_u32(p, offset)
+    has_higher_cseq = cseq > get_u32(p, offset)
     state = p[leg_offset + LEG_STATE_OFFSET]
-    ends = over and TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_BYE] != 0
-    is_first_bye = over and (p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN) == 0
-    if not ends and not rises and not is_first_bye:
+    ends_dialog = is_successful and TRANSITION_TABLE[state * DIALOG_EVENT_COUNT + EVENT_BYE] != 0
+    is_first_bye = is_successful and (p[leg_offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN) == 0
+    if not ends_dialog and not has_higher_cseq and not is_first_bye:
         return None
     draft = mutable_copy(payload)
     q = draft
-    if rises:
+    if has_higher_cseq:
         put_u32(q, offset, cseq)
-    if over:
+    if is_successful:
         draft[leg_offset + LEG_FLAGS_OFFSET] |= LEG_FLAG_BYE_SEEN
         # needed when merging with a node that saw the 2xx (replica.py)
         if state == STATE_EARLY:
             put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, bye_received_ms)
             put_u16(q, leg_offset + LEG_END_REASON_OFFSET, END_REASON_CALLER_BYE)
-    if ends:
+    if ends_dialog:
         reason = END_REASON_CALLER_BYE if from_caller else END_REASON_CALLEE_BYE
         ended_ms = max(bye_received_ms, get_u64(p, leg_offset + LEG_ANSWERED_MS_OFFSET))
         if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
@@ -468,11 +468,11 @@ def mark_dialog_ended(
     """End a call and all its legs, keeping the record for a while for late messages."""
     p = draft
     end_all_legs(draft, reason, ended_ms)
-    unanswered = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
+    pending_flags = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
     put_u32(
         p,
         NEXT_CHECK_TIME_OFFSET,
-        store.wall + (BYE_RECHECK_INTERVAL_S if unanswered else store.rules.delete_delay),
+        store.wall + (BYE_RECHECK_INTERVAL_S if pending_flags else store.rules.delete_delay),
     )
     if cancelled:
         put_u32(p, FLAGS_OFFSET, get_u32(p, FLAGS_OFFSET) | FLAG_CANCELLED)

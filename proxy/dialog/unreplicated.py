@@ -28,9 +28,9 @@ def placeholder_dialog(
     tags may be given in either order.
     """
     key = dialog_key(call_id, caller_tag)
-    ringing = Leg(callee_tag, state=DialogState.EARLY, generated_cseq=cseq_shift)
-    payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[ringing]))
-    call = make_dialog(store, key, payload, UNREPLICATED_COMMIT_STAMP)
-    call.did, call.callee_leg_offset, call.from_caller = did, RECORD_HEADER_BYTES, from_caller
-    call.bye_received_ms = store.wall_ms
-    return call
+    early_leg = Leg(callee_tag, state=DialogState.EARLY, generated_cseq=cseq_shift)
+    payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[early_leg]))
+    dialog = make_dialog(store, key, payload, UNREPLICATED_COMMIT_STAMP)
+    dialog.did, dialog.callee_leg_offset, dialog.from_caller = did, RECORD_HEADER_BYTES, from_caller
+    dialog.bye_received_ms = store.wall_ms
+    return dialog

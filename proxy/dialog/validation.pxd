@@ -13,5 +13,5 @@ cdef int LEG_ROUTES_INDEX, CALLER_ROUTES_INDEX
 cpdef bytes recipient_contact(Dialog dialog)
 cpdef tuple recipient_target_and_routes(Dialog dialog)
 cdef bytes _route_uri(bytes route)
-@cython.locals(a=Uri, b=Uri)
+@cython.locals(first=Uri, second=Uri)
 cpdef bint is_same_user_and_host(bytes first_uri, bytes second_uri) except *

@@ -61,17 +61,17 @@ def validate_in_dialog_request(
         return Validity.NO_DIALOG
     offset = LEG_CALLER_CSEQ_OFFSET if dialog.from_caller else LEG_CALLEE_CSEQ_OFFSET
     # An equal CSeq is the same request, which may spiral back through another proxy.
-    last = get_u32(dialog.encoded_record, dialog.callee_leg_offset + offset)
-    if request.method != "ACK" and (request.cseq < last or request.cseq == 0):
+    last_cseq = get_u32(dialog.encoded_record, dialog.callee_leg_offset + offset)
+    if request.method != "ACK" and (request.cseq < last_cseq or request.cseq == 0):
         return Validity.BAD_CSEQ
     target, expected = recipient_target_and_routes(dialog)
     if target and not is_same_user_and_host(target, request_uri):
         return Validity.BAD_TARGET
     if len(expected) != len(routes):
         return Validity.BAD_ROUTES
-    for expected_route, other in zip(expected, routes, strict=True):
-        if expected_route != other and not is_same_user_and_host(
-            _route_uri(expected_route), _route_uri(other)
+    for expected_route, route in zip(expected, routes, strict=True):
+        if expected_route != route and not is_same_user_and_host(
+            _route_uri(expected_route), _route_uri(route)
         ):
             return Validity.BAD_ROUTES
     return Validity.VALID
@@ -87,7 +87,7 @@ def is_same_user_and_host(first_uri: bytes, second_uri: bytes) -> bool:
     if first_uri == second_uri:
         return True
     try:
-        a, b = parse_uri(first_uri), parse_uri(second_uri)
+        first, second = parse_uri(first_uri), parse_uri(second_uri)
     except BadMessage:
         return False
-    return (a.user, a.host, a.port) == (b.user, b.host, b.port)
+    return (first.user, first.host, first.port) == (second.user, second.host, second.port)

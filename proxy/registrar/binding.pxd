@@ -53,7 +53,7 @@ cdef Binding _decode_binding(bytes payload, Py_ssize_t offset)
                binding=Binding)
 cpdef bytes encode(list bindings)
 @cython.locals(p="unsigned char *", field=Py_ssize_t, length=Py_ssize_t, text=bytes,
-               later=bytes)
+               extensions=bytes)
 cdef Py_ssize_t _encode_binding(
     bytearray header, list string_parts, Py_ssize_t offset, Py_ssize_t record_size, Binding binding
 ) except -1

@@ -197,7 +197,7 @@ def _encode_binding(
         field += 2
         record_size += length
     if binding.extensions:
-        later = encode_pairs(sorted(binding.extensions.items()))
-        string_parts.append(later)
-        record_size += len(later)
+        extensions = encode_pairs(sorted(binding.extensions.items()))
+        string_parts.append(extensions)
+        record_size += len(extensions)
     return record_size

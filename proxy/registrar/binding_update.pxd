@@ -37,7 +37,7 @@ cdef bytes _contact_hostport(bytes contact)
 cdef int _remove_old_addresses(BindingUpdate update, ParsedRegister registration) except -1
 cdef bint _is_retransmission(Binding binding, ContactValue contact, long long requested_expires,
                      ParsedRegister registration) except -1
-@cython.locals(reg_id="long long", instance=bytes, binding=Binding, woken=Binding)
+@cython.locals(reg_id="long long", instance=bytes, binding=Binding, push_binding=Binding)
 cdef Binding _find_binding(
     list bindings, ContactValue contact, Uri uri, ParsedRegister registration
 )
@@ -47,6 +47,7 @@ cdef int _update_binding(
     Binding binding, ContactValue contact, ParsedRegister registration
 ) except -1
 @cython.locals(
-    rules=RegistrarRules, surplus=Py_ssize_t, bindings=list, others=list, old=list, binding=Binding
+    rules=RegistrarRules, excess=Py_ssize_t, bindings=list, other_bindings=list, evictable=list,
+    binding=Binding,
 )
 cdef int _evict_bindings(BindingUpdate update, ParsedRegister registration) except -1

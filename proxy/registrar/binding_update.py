@@ -160,8 +160,8 @@ def _removes_outdated_flow_contact(
         return False
     if binding.call_id == registration.call_id and binding.cseq == registration.cseq:
         return True
-    where = binding.path or binding.received or _contact_hostport(binding.contact)
-    return where == (registration.path or registration.source.uri_target)
+    origin = binding.path or binding.received or _contact_hostport(binding.contact)
+    return origin == (registration.path or registration.source.uri_target)
 
 
 def _contact_hostport(contact: bytes) -> bytes:
@@ -230,9 +230,9 @@ def _find_binding(
     """
     reg_id = contact_reg_id(contact)
     if registration.push_tokens and contact.uri in registration.push_tokens and not reg_id:
-        woken = find_push_binding(bindings, contact, registration.push_tokens[contact.uri])
-        if woken is not None:
-            return woken
+        push_binding = find_push_binding(bindings, contact, registration.push_tokens[contact.uri])
+        if push_binding is not None:
+            return push_binding
     if reg_id:
         instance = contact.instance.lower()
         for binding in bindings:
@@ -293,18 +293,20 @@ def _evict_bindings(update: BindingUpdate, registration: ParsedRegister) -> None
     phones' bindings are removed only if the rule `replace_when_full` allows it.
     """
     rules = registration.rules
-    surplus = len(update.bindings) - rules.max_contacts
+    excess = len(update.bindings) - rules.max_contacts
     bindings: list[Binding] = []
-    others: list[Binding] = []
+    other_bindings: list[Binding] = []
     for binding in update.bindings:
         if not update.is_binding_updated(binding):
-            (bindings if binding.call_id == registration.call_id else others).append(binding)
+            (bindings if binding.call_id == registration.call_id else other_bindings).append(
+                binding
+            )
     bindings.sort(key=_age_sort_key)
-    others.sort(key=_age_sort_key)
-    old = bindings + others if rules.replace_when_full else bindings
-    if surplus > len(old):
+    other_bindings.sort(key=_age_sort_key)
+    evictable = bindings + other_bindings if rules.replace_when_full else bindings
+    if excess > len(evictable):
         raise RequestRejected("Too Many Contacts", 503, rules.retry_after)
-    for binding in old[:surplus]:
+    for binding in evictable[:excess]:
         _remove_binding(update, binding)
 
 

@@ -23,8 +23,8 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     the same for all contacts of a user, because OpenSIPS uses them to find contacts when it pings.
     The remaining low bits are a hash of the contact and Call-ID.
     """
-    number: int = (opensips_hash(aor) & 0xFFFF) << 46 | crc32(aor) << 14
-    return number | crc32(call_id, crc32(contact)) & CONTACT_HASH_MASK
+    row_id: int = (opensips_hash(aor) & 0xFFFF) << 46 | crc32(aor) << 14
+    return row_id | crc32(call_id, crc32(contact)) & CONTACT_HASH_MASK
 
 
 def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int]:
@@ -34,13 +34,13 @@ def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int
     AoR in the form that OpenSIPS uses. If OpenSIPS' `use_domain` setting is off, that is only the
     user name.
     """
-    found: list[int] = []
+    ids: list[int] = []
     for contact, call_id in contacts:
-        number = contact_id(aor, contact, call_id)
-        while number in found:
-            number = number & ~CONTACT_HASH_MASK | number + 1 & CONTACT_HASH_MASK
-        found.append(number)
-    return found
+        row_id = contact_id(aor, contact, call_id)
+        while row_id in ids:
+            row_id = row_id & ~CONTACT_HASH_MASK | row_id + 1 & CONTACT_HASH_MASK
+        ids.append(row_id)
+    return ids
 
 
 def legacy_contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:

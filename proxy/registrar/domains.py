@@ -38,37 +38,39 @@ class Domains:
 
     def add_hosts(self, hosts: Iterable[bytes]) -> None:
         """Add host names of this machine to the names that count as local."""
-        known = (*self.configured_domains, *self.machine_host_names)
-        self.machine_host_names += [host for host in dict.fromkeys(hosts) if host not in known]
+        known_hosts = (*self.configured_domains, *self.machine_host_names)
+        self.machine_host_names += [
+            host for host in dict.fromkeys(hosts) if host not in known_hosts
+        ]
         self.load_rows(self.domain_table_rows)
 
     def load_rows(self, rows: Sequence[Sequence[bytes | None]]) -> None:
         """Replace the database domains with rows of (domain, attrs, accept_subdomain)."""
         self.domain_table_rows = rows
-        parents = set()
-        listed = []
+        parent_domains = set()
+        domains = []
         for row in rows:
             name = normalize_domain(row[0] or b"")
             if name:
-                listed.append(name)
+                domains.append(name)
                 if (row[2] or b"0") != b"0":
-                    parents.add(name)
-        self.wildcard_domains = frozenset(parents)  # domains whose subdomains are local too
-        homes = dict.fromkeys(
+                    parent_domains.add(name)
+        self.wildcard_domains = frozenset(parent_domains)  # domains whose subdomains are local too
+        domain_by_host = dict.fromkeys(
             self.machine_host_names, self.default_domain or b"".join(self.configured_domains[:1])
         )
-        for name in (*self.configured_domains, *listed):
-            homes[name] = (
+        for name in (*self.configured_domains, *domains):
+            domain_by_host[name] = (
                 self.default_domain if self.default_domain and is_ip_address(name) else name
             )
-        self.domain_by_host = homes
-        self.served = frozenset(homes)  # replaced by a new object on every change
+        self.domain_by_host = domain_by_host
+        self.served = frozenset(domain_by_host)  # replaced by a new object on every change
         # Other hosts under which a user may be registered: addresses, and domains unless they have
         # separate users.
-        others = [name for name in homes if homes[name] == name]
+        standalone_hosts = [name for name in domain_by_host if domain_by_host[name] == name]
         if self.has_per_domain_users:
-            others = [name for name in others if is_ip_address(name)]
-        self.fallback_domains = others[:MAX_FALLBACK_LOOKUP_DOMAINS]
+            standalone_hosts = [name for name in standalone_hosts if is_ip_address(name)]
+        self.fallback_domains = standalone_hosts[:MAX_FALLBACK_LOOKUP_DOMAINS]
 
     def is_local_host(self, host: bytes) -> bool:
         """Return True if `host` is a local domain or address."""
@@ -76,8 +78,8 @@ class Domains:
 
     def local_domain_for_host(self, host: bytes) -> bytes | None:
         """Return the local domain that a URI's host maps to, or None if the host is not local."""
-        home = self.domain_by_host.get(host)
-        return self._find_domain_for_variant(host) if home is None else home
+        domain = self.domain_by_host.get(host)
+        return self._find_domain_for_variant(host) if domain is None else domain
 
     def _find_domain_for_variant(self, host: bytes) -> bytes | None:
         """Return the local domain for a `host` that has no exact match, or None.
@@ -89,10 +91,10 @@ class Domains:
             return self.domain_by_host.get(canonical_ipv6(host))
         if host.endswith(b"."):  # a fully qualified name (RFC 1034 §3.1)
             host = host[:-1]
-        home = self.domain_by_host.get(host)
-        if home is None and self.wildcard_domains and self._is_local_subdomain(host):
+        domain = self.domain_by_host.get(host)
+        if domain is None and self.wildcard_domains and self._is_local_subdomain(host):
             return host
-        return home
+        return domain
 
     def _is_local_subdomain(self, host: bytes) -> bool:
         """Return True if `host` is a subdomain of a domain that accepts subdomains."""
@@ -111,15 +113,15 @@ class Domains:
         """Return the alternative AoRs to look up if `uri` has no binding, such as the same user in
         other local domains.
         """
-        found: list[bytes] = []
+        aors: list[bytes] = []
         if not uri.is_sip or not uri.user or self.local_domain_for_host(uri.host) is None:
-            return found
+            return aors
         aor = self.aor_key_for_uri(uri)
-        keys = [legacy_aor_key(uri)] + [aor_key(uri, other) for other in self.fallback_domains]
+        keys = [legacy_aor_key(uri)] + [aor_key(uri, domain) for domain in self.fallback_domains]
         for key in keys:
-            if key != aor and key not in found:
-                found.append(key)
-        return found
+            if key != aor and key not in aors:
+                aors.append(key)
+        return aors
 
 
 def normalize_domain(domain: bytes) -> bytes:

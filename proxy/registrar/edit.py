@@ -36,8 +36,10 @@ class LocationEditor:
             bindings = [old for old in live if old.contact != binding.contact]
             binding.version = self._next_version(stored, now_ms)
             binding.modified = now
-            gone = [old for old in live if old.contact == binding.contact]
-            if self._commit(aor, commit_stamp, stored, [*bindings, binding], gone, binding.version):
+            replaced = [old for old in live if old.contact == binding.contact]
+            if self._commit(
+                aor, commit_stamp, stored, [*bindings, binding], replaced, binding.version
+            ):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to add a binding")
 
@@ -75,14 +77,14 @@ class LocationEditor:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
             version = self._next_version(stored, now_ms)
-            found = False
+            is_found = False
             for binding in stored:
                 if (
                     _matches_contact(binding, contact, received)
                     and not binding.flags & TOMBSTONE_FLAG
                 ):
-                    binding.is_unresponsive, binding.version, found = unresponsive, version, True
-            if not found:
+                    binding.is_unresponsive, binding.version, is_found = unresponsive, version, True
+            if not is_found:
                 return False
             if commit_bindings(self.table, aor, commit_stamp, stored):
                 return True
@@ -90,14 +92,14 @@ class LocationEditor:
 
     def remove_push_token(self, aor: bytes, token: bytes, now_ms: int) -> None:
         """Remove a push token from an AoR's bindings and cap their expiry at the normal maximum."""
-        latest = now_ms // 1_000 + self.rules.max_expires
+        latest_expiry = now_ms // 1_000 + self.rules.max_expires
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
             bindings = [item for item in stored if item.extensions.get(PUSH_TOKEN_FIELD) == token]
             version = self._next_version(stored, now_ms)
             for item in bindings:
                 set_push_token(item, b"")
-                item.expires, item.version = min(item.expires, latest), version
+                item.expires, item.version = min(item.expires, latest_expiry), version
             if not bindings or commit_bindings(self.table, aor, commit_stamp, stored):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
@@ -143,8 +145,8 @@ class LocationEditor:
     def move_bindings(self, old_aor: bytes, aor: bytes, now: int, now_ms: int) -> None:
         """Move the live bindings from `old_aor` to `aor`, keeping contacts already there."""
         for binding in self._read_bindings(old_aor)[0]:
-            known = [old.contact for old in self._read_bindings(aor)[0]]
-            if binding.is_live(now) and binding.contact not in known:
+            contacts = [old.contact for old in self._read_bindings(aor)[0]]
+            if binding.is_live(now) and binding.contact not in contacts:
                 self.add_binding(aor, binding, now, now_ms)
         self.remove_aor(old_aor, now_ms)
 

@@ -15,9 +15,9 @@ from proxy.versions.hlc cimport HybridClock
 cdef class FastRefresh:
     cdef readonly bytes aor  # AoR of the last refresh
     cdef public int conflicts  # commits lost to another process, not yet counted
-    cdef Domains domains  # the object from which `home` was cached
-    cdef dict homes
-    cdef bytes home
+    cdef Domains domains  # the object from which `domain` was cached
+    cdef dict domain_by_host
+    cdef bytes domain
     cdef bytes allow  # cached Allow value of the last request, and its bit mask
     cdef unsigned int methods
 

@@ -22,13 +22,13 @@ class RegistrationEventLogger:
     def log_change(self, kind: int, registration: ParsedRegister) -> None:
         """Log a history event for a registration change that is about to be committed."""
         if self.log.has_history:
-            source, agent = registration.source.hostport, registration.user_agent
+            source, user_agent = registration.source.hostport, registration.user_agent
             event = HistoryEvent(
                 EVENT_KIND_BY_BINDING_CHANGE[kind],
                 registration.now_ms,
                 registration.aor,
                 source=source,
-                phrase=agent,
+                phrase=user_agent,
             )
             self.log.add_to_history(event)
 
@@ -37,7 +37,7 @@ def expiry_event(aor: bytes, binding: Binding) -> HistoryEvent:
     """Return the history event for an expired binding."""
     contact_hostport = binding.contact.partition(b":")[2].rpartition(b"@")[2].partition(b";")[0]
     source = binding.received or contact_hostport
-    agent = binding.user_agent
+    user_agent = binding.user_agent
     return HistoryEvent(
-        EventKind.EXPIRED, binding.expires * 1_000, aor, source=source, phrase=agent
+        EventKind.EXPIRED, binding.expires * 1_000, aor, source=source, phrase=user_agent
     )

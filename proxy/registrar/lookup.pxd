@@ -51,7 +51,7 @@ cpdef list lookup(
     SharedHashTable table, bytes aor_key, str method, unsigned int now,
     LocationErrorCounts error_counts=*,
 )
-@cython.locals(last=dict, others=list, target=Target, newer=Target)
+@cython.locals(by_instance=dict, superseded=list, target=Target, newer=Target)
 cdef list _one_flow_per_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
 cdef Target _target_from_binding(bytes payload, Py_ssize_t offset, unsigned int methods)

@@ -144,16 +144,16 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
 
     The phone's other flows are linked through `Target.other_flow`, to be tried if that one fails.
     """
-    last: dict[bytes, Target] = {}
-    others: list[Target] = []
+    by_instance: dict[bytes, Target] = {}
+    superseded: list[Target] = []
     for target in sorted(targets, key=_flow_sort_key, reverse=True):
         if target.instance_id:
-            newer = last.get(target.instance_id)
+            newer = by_instance.get(target.instance_id)
             if newer is not None:
                 newer.other_flow = target
-                others.append(target)
-            last[target.instance_id] = target
-    return [target for target in targets if target not in others]
+                superseded.append(target)
+            by_instance[target.instance_id] = target
+    return [target for target in targets if target not in superseded]
 
 
 def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:

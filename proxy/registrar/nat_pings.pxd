@@ -34,8 +34,10 @@ cdef class NatPingScheduler:
     cdef readonly dict missed_ping_counts, previous_missed_ping_counts, unresponsive_contacts
     cdef readonly dict previous_unresponsive_contacts
 
-    @cython.locals(buckets="long long", first="long long", last="long long", round_ms="long long",
-                   now_at="long long", pings=list)
+    @cython.locals(
+        buckets="long long", first_bucket="long long", end_bucket="long long", round_ms="long long",
+        now_at="long long", pings=list,
+    )
     cpdef list due_pings(self, long long wall_ms, long long interval, int worker_index,
         int worker_count,
                    bytes call_id)
@@ -47,7 +49,7 @@ cdef class NatPingScheduler:
     cdef bint _needs_ping(self, bytes payload, Py_ssize_t offset, long long now,
                           long long interval) except *
     @cython.locals(socket=bytes, contact=bytes, received=bytes, host=bytes, port=bytes,
-                   address=Address, number="unsigned int", missed=int, listener=int)
+                   address=Address, ping_id="unsigned int", missed=int, listener=int)
     cdef _queue_ping(
         self, bytes aor, bytes payload, Py_ssize_t offset, long long now, bytes call_id, list pings
     )
@@ -58,6 +60,6 @@ cdef class NatPingScheduler:
     @cython.locals(name=bytes, draft=BytesBuilder)
     cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int ping_id,
         bytes call_id)
-    @cython.locals(number="unsigned int", others=list)
+    @cython.locals(short_id="unsigned int", foreign_ids=list)
     cpdef list record_ping_responses(self, list ping_ids, long long wall_ms)
     cpdef bint on_response(self, bytes branch, long long wall_ms) except *

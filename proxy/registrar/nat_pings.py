@@ -133,19 +133,19 @@ class NatPingScheduler:
         `worker_index`.
         """
         buckets = self.table.bucket_mask + 1
-        first = buckets * worker_index // worker_count
-        last = buckets * (worker_index + 1) // worker_count
+        first_bucket = buckets * worker_index // worker_count
+        end_bucket = buckets * (worker_index + 1) // worker_count
         round_ms = interval * 1_000
-        now_at = first + (last - first) * (wall_ms % round_ms) // round_ms
+        now_at = first_bucket + (end_bucket - first_bucket) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
         if (
             wall_ms - self.last_run_ms > MAX_PING_CATCH_UP_MS
-            or not first <= self.next_table_bucket <= last
+            or not first_bucket <= self.next_table_bucket <= end_bucket
         ):
             self.next_table_bucket = now_at
         elif wall_ms // round_ms != self.ping_cycle_number:
-            self._queue_pings_up_to_bucket(last, wall_ms // 1_000, interval, call_id, pings)
-            self.next_table_bucket = first
+            self._queue_pings_up_to_bucket(end_bucket, wall_ms // 1_000, interval, call_id, pings)
+            self.next_table_bucket = first_bucket
         if wall_ms // round_ms != self.ping_cycle_number:
             self._begin_ping_cycle(wall_ms // round_ms)
         self.last_run_ms = wall_ms
@@ -229,14 +229,14 @@ class NatPingScheduler:
             address = parse_address(host, int(port))
         except (ValueError, OverflowError):  # a database row may hold an invalid address
             return
-        number = hash_call_id(aor + received + contact)
-        missed = self.previous_missed_ping_counts.pop(number, 0)
-        self.missed_ping_counts[number] = missed + 1
+        ping_id = hash_call_id(aor + received + contact)
+        missed = self.previous_missed_ping_counts.pop(ping_id, 0)
+        self.missed_ping_counts[ping_id] = missed + 1
         if missed >= MAX_MISSED_PINGS or get_u16(payload, offset + IS_UNRESPONSIVE_OFFSET):
-            self.unresponsive_contacts[number] = (aor, contact, received)
+            self.unresponsive_contacts[ping_id] = (aor, contact, received)
             if self._on_unresponsive(aor, contact, payload, offset, missed, now):
                 return
-        pings.append((self._build_options(contact, socket, number, call_id), address, listener))
+        pings.append((self._build_options(contact, socket, ping_id, call_id), address, listener))
 
     def _on_unresponsive(
         self, aor: bytes, contact: bytes, payload: bytes, offset: int, missed_pings: int, now: int
@@ -299,10 +299,10 @@ class NatPingScheduler:
         if len(branch) != PING_VIA_BRANCH_BYTES or not branch.startswith(PING_VIA_BRANCH_PREFIX):
             return False
         try:
-            number = int(branch[-8:], 16)
+            ping_id = int(branch[-8:], 16)
         except ValueError:
             return False
-        self.record_ping_responses([number], wall_ms)
+        self.record_ping_responses([ping_id], wall_ms)
         return True
 
     def record_ping_responses(self, ping_ids: list[int], wall_ms: int) -> list[int]:
@@ -311,21 +311,21 @@ class NatPingScheduler:
         Only the low 32 bits of each item are used as the ID. Return the IDs for which this worker
         has no outstanding ping, such as pings that another worker sent.
         """
-        others: list[int] = []
+        foreign_ids: list[int] = []
         for ping_id in ping_ids:
-            number = ping_id & 0xFFFFFFFF
+            short_id = ping_id & 0xFFFFFFFF
             if (
-                self.missed_ping_counts.pop(number, 0)
-                + self.previous_missed_ping_counts.pop(number, 0)
+                self.missed_ping_counts.pop(short_id, 0)
+                + self.previous_missed_ping_counts.pop(short_id, 0)
                 == 0
             ):
-                others.append(number)
+                foreign_ids.append(short_id)
                 continue
-            found = self.unresponsive_contacts.pop(
-                number, None
-            ) or self.previous_unresponsive_contacts.pop(number, None)
-            if found is not None:
-                aor, contact, received = found
+            unresponsive = self.unresponsive_contacts.pop(
+                short_id, None
+            ) or self.previous_unresponsive_contacts.pop(short_id, None)
+            if unresponsive is not None:
+                aor, contact, received = unresponsive
                 with suppress(ShmError):  # retried on the next response
                     self.location_editor.set_unresponsive(aor, contact, False, wall_ms, received)
-        return others
+        return foreign_ids

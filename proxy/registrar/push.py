@@ -129,12 +129,12 @@ def _select_apns_destination(
     first of those types that no other token has. Before RFC 8599, Linphone sent no team ID and put
     the environment last: `org.example.voip.dev`.
     """
-    app, _, last = param.rpartition(".")
-    if last in ("prod", "dev") and not _APPLE_TEAM_ID_PATTERN.match(param):
-        provider = "apns.dev" if last == "dev" else "apns"
+    app, _, suffix = param.rpartition(".")
+    if suffix in ("prod", "dev") and not _APPLE_TEAM_ID_PATTERN.match(param):
+        provider = "apns.dev" if suffix == "dev" else "apns"
         param = app
-        app, _, last = param.rpartition(".")
-    kinds = last.split("&")
+        app, _, suffix = param.rpartition(".")
+    kinds = suffix.split("&")
     if not set(kinds) <= _APPLE_TOKEN_TYPES:
         app, kinds = param, ["remote"]
     parts = [item.partition(":") for item in prid.split("&")]
@@ -160,43 +160,43 @@ def parse_push_contact(
     """
     offset = contact.uri.find(b"@") + 1
     head, *params = contact.uri[offset:].split(b";")
-    found = [b"", b"", b""]
+    values = [b"", b"", b""]
     uri_parts = [contact.uri[:offset] + head]
     for param in params:
         name, _, value = param.partition(b"=")
         if name.lower() in PUSH_TOKEN_PARAMETERS:
-            found[PUSH_TOKEN_PARAMETERS[name.lower()]] = value
+            values[PUSH_TOKEN_PARAMETERS[name.lower()]] = value
         elif name.lower() not in UNSTORED_PUSH_PARAMETERS:
             uri_parts.append(param)
-    plain = b";".join(uri_parts)
-    param_name = found[0].lower()
-    param_name = found[0] = LEGACY_PROVIDERS.get(param_name, param_name)
+    stripped_uri = b";".join(uri_parts)
+    param_name = values[0].lower()
+    param_name = values[0] = LEGACY_PROVIDERS.get(param_name, param_name)
     if not requested_expires:
-        return PushContact(plain, b" ".join(found) if found[2] else b"", b"")
+        return PushContact(stripped_uri, b" ".join(values) if values[2] else b"", b"")
     if param_name and param_name not in rules.providers:
         raise RequestRejected("Push Notification Service Not Supported", 555)
     features = _feature_caps_lines(
         (param_name,) if param_name else rules.providers, contact.param(b"+sip.pnsreg") is not None
     )
-    if not param_name or not found[2]:  # only a query for push support
-        return PushContact(plain, b"", features)
-    token = b" ".join(found)
+    if not param_name or not values[2]:  # only a query for push support
+        return PushContact(stripped_uri, b"", features)
+    token = b" ".join(values)
     if len(token) > MAX_PUSH_PARAMS_BYTES:
         raise BadMessage("Push parameters too long", 400)
-    if not all(_TOKEN_CHARACTERS_PATTERN.fullmatch(unquote_to_bytes(part)) for part in found):
+    if not all(_TOKEN_CHARACTERS_PATTERN.fullmatch(unquote_to_bytes(part)) for part in values):
         raise BadMessage("Invalid characters in push parameters", 400)
     if rejects_too_brief and requested_expires < MIN_PUSH_EXPIRES_S:
         raise RequestRejected(
             "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % MIN_PUSH_EXPIRES_S
         )
-    return PushContact(plain + PUSH_URI_MARKER, token, features)
+    return PushContact(stripped_uri + PUSH_URI_MARKER, token, features)
 
 
 def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
     """Return Feature-Caps lines (RFC 6809) for providers, with `sip.pnsreg` if `with_pnsreg`."""
-    when = b';+sip.pnsreg="%d"' % REFRESH_BEFORE_EXPIRY_S if with_pnsreg else b""
+    pnsreg = b';+sip.pnsreg="%d"' % REFRESH_BEFORE_EXPIRY_S if with_pnsreg else b""
     return b"".join(
-        b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (provider, when) for provider in providers
+        b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (provider, pnsreg) for provider in providers
     )
 
 
@@ -209,9 +209,9 @@ def find_push_binding(
     `contact`.
     """
     for binding in bindings:
-        known = binding.extensions.get(PUSH_TOKEN_FIELD)
-        if known and (
-            known == token
+        stored_token = binding.extensions.get(PUSH_TOKEN_FIELD)
+        if stored_token and (
+            stored_token == token
             or (not token and contact.instance.lower() == binding.instance.lower() != b"")
         ):
             return binding
@@ -220,7 +220,7 @@ def find_push_binding(
 
 def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushablePhone | None:
     """Return the push data of the binding at `offset`, or None if it has no token."""
-    later = dict(
+    extensions = dict(
         decode_pairs(
             payload[
                 binding_string_offset(
@@ -229,20 +229,20 @@ def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushablePhone |
             ]
         )
     )
-    token = later.get(PUSH_TOKEN_FIELD)
+    token = extensions.get(PUSH_TOKEN_FIELD)
     if token is None:
         return None
     cseq, modified = (
         payload[offset + CSEQ_OFFSET :][:4],
         payload[offset + MODIFIED_TIME_OFFSET :][:4],
     )
-    last = (
+    last_register = (
         cseq
         + modified
         + read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
         + read_binding_string(payload, offset, CALL_ID_INDEX)
     )
-    return PushablePhone(aor, token, last, payload[offset + IS_UNRESPONSIVE_OFFSET] != 0)
+    return PushablePhone(aor, token, last_register, payload[offset + IS_UNRESPONSIVE_OFFSET] != 0)
 
 
 def set_push_token(binding: Binding, token: bytes) -> None:

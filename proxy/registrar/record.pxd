@@ -15,12 +15,14 @@ cdef unsigned int MIN_TOMBSTONE_AGE_S
 cdef unsigned long long MAX_VERSION
 cdef BytesBuilder _record_buffer
 
-@cython.locals(p="const unsigned char *", size=Py_ssize_t, count=Py_ssize_t, strings=Py_ssize_t,
-               offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, field=int)
+@cython.locals(
+    p="const unsigned char *", size=Py_ssize_t, count=Py_ssize_t, strings_offset=Py_ssize_t,
+    offset=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, field=int,
+)
 cpdef Py_ssize_t binding_count(bytes payload) except -2
 @cython.locals(p="const unsigned char *")
 cpdef Py_ssize_t binding_strings_end_offset(bytes payload, Py_ssize_t offset) except -1
-@cython.locals(start=Py_ssize_t, before=int)
+@cython.locals(start=Py_ssize_t, i=int)
 cpdef Py_ssize_t binding_string_offset(
     const unsigned char *record, Py_ssize_t offset, int string_index
 ) noexcept
@@ -41,10 +43,10 @@ cpdef bint is_binding_live(
 @cython.locals(offset=Py_ssize_t, _=Py_ssize_t)
 cpdef Py_ssize_t find_contact_offset(bytes payload, Py_ssize_t count, bytes contact) except -2
 @cython.locals(p="const unsigned char *", offset=Py_ssize_t, earliest="unsigned int",
-               expires="unsigned int", removed="unsigned long long", _=Py_ssize_t)
+               expires="unsigned int", removable_at="unsigned long long", _=Py_ssize_t)
 cpdef unsigned int next_expiry(bytes payload, Py_ssize_t count) except? 0
 cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t offset) noexcept
-@cython.locals(p="const unsigned char *", units="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
+@cython.locals(p="const unsigned char *", increment="unsigned int", offset=Py_ssize_t, _=Py_ssize_t)
 cpdef unsigned int location_gauge_increment(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
 cpdef bytes copy_with_refreshed_binding(
@@ -59,7 +61,7 @@ cpdef Py_ssize_t count_live_bindings(bytes payload, Py_ssize_t count, unsigned i
 @cython.locals(draft=BytesBuilder, offset=Py_ssize_t, _=Py_ssize_t)
 cpdef bytes contact_lines(bytes payload, Py_ssize_t count, unsigned int now)
 @cython.locals(p="const unsigned char *", expires="unsigned int", q="unsigned int",
-               reg_id="unsigned int", left="long long")
+               reg_id="unsigned int", remaining_s="long long")
 cdef int _add_contact_line(
     BytesBuilder draft, bytes payload, Py_ssize_t offset, unsigned int now
 ) except -1

@@ -49,12 +49,12 @@ def binding_count(payload: bytes) -> int:
     if size < HEADER_BYTES or p[0] != FORMAT_VERSION or get_u32(p, 4) != size:
         return -1
     count = p[1]
-    strings = HEADER_BYTES + count * BINDING_HEADER_BYTES
-    if count == 0 or strings > size:
+    strings_offset = HEADER_BYTES + count * BINDING_HEADER_BYTES
+    if count == 0 or strings_offset > size:
         return -1
     offset = HEADER_BYTES
-    end = strings
-    while offset < strings:
+    end = strings_offset
+    while offset < strings_offset:
         start = get_u32(p, offset + STRINGS_START_OFFSET)
         if start < end:
             return -1
@@ -83,8 +83,8 @@ def binding_string_offset(record: bytes, offset: int, string_index: int) -> int:
     is the binding's offset, and `string_index` the string's index in layout.py.
     """
     start = get_u32(record, offset + STRINGS_START_OFFSET)
-    for before in range(string_index):
-        start += get_u16(record, offset + STRING_LENGTHS_OFFSET + 2 * before)
+    for i in range(string_index):
+        start += get_u16(record, offset + STRING_LENGTHS_OFFSET + 2 * i)
     return start
 
 
@@ -152,8 +152,8 @@ def next_expiry(payload: bytes, count: int) -> int:
     for _ in range(count):
         expires = get_u32(p, offset + EXPIRES_OFFSET)
         if get_u16(p, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-            removed = (get_u64(p, offset + VERSION_OFFSET) >> 16) // 1000 + MIN_TOMBSTONE_AGE_S
-            expires = removed if removed < NEVER_EXPIRES else NEVER_EXPIRES
+            removable_at = (get_u64(p, offset + VERSION_OFFSET) >> 16) // 1000 + MIN_TOMBSTONE_AGE_S
+            expires = removable_at if removable_at < NEVER_EXPIRES else NEVER_EXPIRES
         if expires != 0 and expires < earliest:
             earliest = expires
         offset += BINDING_HEADER_BYTES
@@ -172,12 +172,12 @@ def location_gauge_increment(payload: bytes, count: int) -> int:
     tombstones contributes the large constant `TOMBSTONE_GAUGE_VALUE` instead. Both the number of
     bindings and the number of tombstone-only records can thus be read from one total.
     """
-    units = 0
+    increment = 0
     offset = HEADER_BYTES
     for _ in range(count):
-        units += not _is_tombstone(payload, offset)
+        increment += not _is_tombstone(payload, offset)
         offset += BINDING_HEADER_BYTES
-    return units if units else TOMBSTONE_GAUGE_VALUE
+    return increment if increment else TOMBSTONE_GAUGE_VALUE
 
 
 def copy_with_refreshed_binding(
@@ -256,8 +256,8 @@ def _add_contact_line(draft: BytesBuilder, payload: bytes, offset: int, now: int
         draft.add(format_q(q))
         draft.add(b";expires=")
     # A permanent binding has no expiry, but RFC 3261 §10.3, step 8, requires one.
-    left = 3600 if expires == 0 else expires - now
-    draft.add_number(left)
+    remaining_s = 3600 if expires == 0 else expires - now
+    draft.add_number(remaining_s)
     if get_u16(p, offset + STRING_LENGTHS_OFFSET + 2 * SIP_INSTANCE_INDEX):
         draft.add(b';+sip.instance="')
         _append_binding_string(draft, payload, offset, SIP_INSTANCE_INDEX)

@@ -40,17 +40,17 @@ cdef class ParsedRegister:
     cpdef long long expiry_time(self, ContactValue contact) except? 0
 
 
-@cython.locals(registration=ParsedRegister, to=Uri, to_uri=bytes)
+@cython.locals(registration=ParsedRegister, parsed_to_uri=Uri, to_uri=bytes)
 cpdef ParsedRegister parse_register_request(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
-@cython.locals(home=bytes, former=bytes)
+@cython.locals(domain=bytes, legacy_aor=bytes)
 cdef int _read_aor(ParsedRegister registration, Uri to_uri) except -1
 cdef int _check_request_uri_domain(Uri request_uri, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)
 cpdef bint is_behind_nat(Message request, Address source, list contacts) except *
 cdef int _read_path(ParsedRegister registration, Message request) except -1
 @cython.locals(rules=RegistrarRules, contacts=list, contact=ContactValue, expires=bytes,
-               allow=bytes, agent=bytes)
+               allow=bytes, user_agent=bytes)
 cdef int _read_contacts(ParsedRegister registration, Message request) except -1
 @cython.locals(rules=RegistrarRules)
 cdef _read_push_parameters(ParsedRegister registration, ContactValue contact)

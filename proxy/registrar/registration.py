@@ -123,10 +123,10 @@ def parse_register_request(
         request.to_offsets[TO_URI_OFFSET_INDEX],
         request.to_offsets[TO_URI_OFFSET_INDEX + 1],
     )
-    to = parse_uri(to_uri)
-    _read_aor(registration, to)
-    if not uri_has_host(request.request_uri, to.host):
-        _check_request_uri_domain(request.uri, to.host, rules)
+    parsed_to_uri = parse_uri(to_uri)
+    _read_aor(registration, parsed_to_uri)
+    if not uri_has_host(request.request_uri, parsed_to_uri.host):
+        _check_request_uri_domain(request.uri, parsed_to_uri.host, rules)
     if request.has(CONTACT):
         _read_contacts(registration, request)
         if not registration.path and (
@@ -140,13 +140,13 @@ def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
     """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
     if not to_uri.is_sip or not to_uri.user:
         raise BadMessage("Not Found", 404)
-    home = registration.rules.domains.local_domain_for_host(to_uri.host)
-    if home is None:
+    domain = registration.rules.domains.local_domain_for_host(to_uri.host)
+    if domain is None:
         raise BadMessage("Domain Not Served Here", 404)
-    registration.aor = aor_key(to_uri, home)
-    if to_uri.port or home != to_uri.host or contains_text(to_uri.user, b"%"):
-        former = legacy_aor_key(to_uri)
-        registration.legacy_aor_key = b"" if former == registration.aor else former
+    registration.aor = aor_key(to_uri, domain)
+    if to_uri.port or domain != to_uri.host or contains_text(to_uri.user, b"%"):
+        legacy_aor = legacy_aor_key(to_uri)
+        registration.legacy_aor_key = b"" if legacy_aor == registration.aor else legacy_aor
 
 
 def _check_request_uri_domain(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:
@@ -193,10 +193,10 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
 
 
 def _check_require_options(options: list[bytes], rules: RegistrarRules) -> None:
-    known = (b"outbound", b"path") if rules.accepts_path else (b"outbound",)
-    unknown = [option for option in options if option.lower() not in known]
-    if unknown:
-        lines = b"Unsupported: " + b", ".join(unknown) + b"\r\n"
+    supported = (b"outbound", b"path") if rules.accepts_path else (b"outbound",)
+    unsupported = [option for option in options if option.lower() not in supported]
+    if unsupported:
+        lines = b"Unsupported: " + b", ".join(unsupported) + b"\r\n"
         raise RequestRejected("Bad Extension", 420, lines)
 
 
@@ -243,10 +243,12 @@ def _read_contacts(registration: ParsedRegister, request: Message) -> None:
         if request.next_header_index(request.first_header_index(ALLOW)) >= 0:
             allow = b",".join(request.headers(ALLOW))
         registration.methods = rules.allowed_methods(allow)
-    agent = request.header(USER_AGENT)
-    if agent is not None:
+    user_agent = request.header(USER_AGENT)
+    if user_agent is not None:
         registration.user_agent = (
-            agent if len(agent) <= MAX_USER_AGENT_BYTES else agent[:MAX_USER_AGENT_BYTES]
+            user_agent
+            if len(user_agent) <= MAX_USER_AGENT_BYTES
+            else user_agent[:MAX_USER_AGENT_BYTES]
         )
 
 

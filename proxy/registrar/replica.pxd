@@ -25,26 +25,30 @@ cpdef bytes binding_merge_key(bytes payload, Py_ssize_t offset)
 @cython.locals(value="unsigned long long", version="unsigned long long",
                expires="unsigned long long", start=Py_ssize_t)
 cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t offset) except? 0
-@cython.locals(left="unsigned long long", right="unsigned long long", origin="unsigned int",
-               our_origin="unsigned int")
+@cython.locals(
+    remote_value="unsigned long long", local_value="unsigned long long", origin="unsigned int",
+    our_origin="unsigned int",
+)
 cpdef bint is_peer_binding_newer(
     bytes remote, Py_ssize_t offset, bytes local, Py_ssize_t local_offset
 ) except *
 cdef tuple _tie_break_key(bytes payload, Py_ssize_t offset)
 cdef bytes _binding_strings(bytes payload, Py_ssize_t offset)
-@cython.locals(count=Py_ssize_t, index=Py_ssize_t, news=Py_ssize_t, chosen=dict)
+@cython.locals(count=Py_ssize_t, index=Py_ssize_t, remote_wins=Py_ssize_t, newest_bindings=dict)
 cpdef bytes merge(bytes local, bytes remote)
-@cython.locals(name=bytes, held=tuple)
+@cython.locals(name=bytes, current=tuple)
 cdef bint _keep_newer_binding(dict newest_bindings, bytes payload, Py_ssize_t offset) except *
-@cython.locals(wildcard_record=bytes, everything_at=Py_ssize_t, payload=bytes, offset=Py_ssize_t,
-               from_ours=Py_ssize_t)
+@cython.locals(wildcard_record=bytes, wildcard_offset=Py_ssize_t, payload=bytes, offset=Py_ssize_t,
+               local_count=Py_ssize_t)
 cdef bytes _apply_wildcard_removal(dict newest_bindings, bytes local, bytes remote)
-@cython.locals(left="unsigned long long", right="unsigned long long")
+@cython.locals(value="unsigned long long", other_value="unsigned long long")
 cpdef bint is_binding_older(
     bytes payload, Py_ssize_t offset, bytes other, Py_ssize_t other_offset
 ) except -1
-@cython.locals(count=Py_ssize_t, head=bytearray, pieces=list, size=Py_ssize_t, to=Py_ssize_t,
-               payload=bytes, offset=Py_ssize_t, text=bytes)
+@cython.locals(
+    count=Py_ssize_t, head=bytearray, pieces=list, size=Py_ssize_t, header_offset=Py_ssize_t,
+    payload=bytes, offset=Py_ssize_t, text=bytes,
+)
 cpdef bytes _build_location_record(list bindings)
 @cython.locals(expires="unsigned int")
 cdef bint _is_expired(bytes payload, Py_ssize_t offset, unsigned int local_node,
@@ -57,24 +61,27 @@ cdef bint _is_valid_delta(bytes body) except *
 
 
 cdef class BindingsCodec(RecordCodec):
-    @cython.locals(count=Py_ssize_t, index=Py_ssize_t, offset=Py_ssize_t, later=Py_ssize_t)
+    @cython.locals(
+        count=Py_ssize_t, index=Py_ssize_t, offset=Py_ssize_t, extensions_offset=Py_ssize_t
+    )
     cpdef bint is_valid_body(self, bytes body) except -1
     @cython.locals(p="const unsigned char *", index=Py_ssize_t, highest="unsigned long long",
                    version="unsigned long long")
     cpdef unsigned long long highest_version(self, bytes body) except? 0
-    @cython.locals(index=Py_ssize_t, offset=Py_ssize_t, live="unsigned long long",
-                   dead="unsigned long long")
+    @cython.locals(index=Py_ssize_t, offset=Py_ssize_t, live_hash="unsigned long long",
+                   tombstone_hash="unsigned long long")
     cpdef int compute_fingerprints(self, bytes body) except -1
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long hash_static_part(self, bytes body) except? 0
     @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=BytesBuilder,
                    q="unsigned char *")
     cpdef bytes encode_delta(self, bytes body, unsigned long long static_hash)
-    @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", whole=bytes)
+    @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", expanded=bytes)
     cpdef bytes expand_delta(self, bytes body, bytes local)
     cpdef bytes merge(self, bytes local, bytes remote)
     @cython.locals(
-        count=Py_ssize_t, index=Py_ssize_t, over=Py_ssize_t, offset=Py_ssize_t, selected=list
+        count=Py_ssize_t, index=Py_ssize_t, expired_count=Py_ssize_t, offset=Py_ssize_t,
+        selected=list,
     )
     cpdef bytes remove_expired_parts(
         self, bytes body, unsigned int local_node_id, unsigned long long now_s,

@@ -109,10 +109,10 @@ def is_peer_binding_newer(remote: bytes, offset: int, local: bytes, local_offset
     equal too, a tombstone wins over a live binding. A bytewise comparison decides any remaining
     tie.
     """
-    left = get_u64(remote, offset)
-    right = get_u64(local, local_offset)
-    if left != right:
-        return left > right
+    remote_value = get_u64(remote, offset)
+    local_value = get_u64(local, local_offset)
+    if remote_value != local_value:
+        return remote_value > local_value
     origin = get_u16(remote, offset + ORIGIN_NODE_OFFSET)
     our_origin = get_u16(local, local_offset + ORIGIN_NODE_OFFSET)
     if origin != our_origin:
@@ -125,12 +125,12 @@ def _tie_break_key(payload: bytes, offset: int) -> tuple[bool, bytes, bytes]:
 
     Such copies differ only as the result of an error.
     """
-    removed = get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
+    is_tombstone = get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG != 0
     head = (
         payload[offset : offset + STRINGS_START_OFFSET]
         + payload[offset + STRINGS_START_OFFSET + 4 : offset + BINDING_HEADER_BYTES]
     )
-    return removed, head, _binding_strings(payload, offset)
+    return is_tombstone, head, _binding_strings(payload, offset)
 
 
 def _binding_strings(payload: bytes, offset: int) -> bytes:
@@ -148,19 +148,21 @@ def merge(local: bytes, remote: bytes) -> bytes:
     count = binding_count(remote)
     if count < 0:
         return local
-    chosen: dict[bytes, tuple[bytes, int]] = {}
+    newest_bindings: dict[bytes, tuple[bytes, int]] = {}
     for index in range(binding_count(local)):
-        _keep_newer_binding(chosen, local, HEADER_BYTES + index * BINDING_HEADER_BYTES)
-    news = 0
+        _keep_newer_binding(newest_bindings, local, HEADER_BYTES + index * BINDING_HEADER_BYTES)
+    remote_wins = 0
     for index in range(count):
-        news += _keep_newer_binding(chosen, remote, HEADER_BYTES + index * BINDING_HEADER_BYTES)
-    if news == 0:
+        remote_wins += _keep_newer_binding(
+            newest_bindings, remote, HEADER_BYTES + index * BINDING_HEADER_BYTES
+        )
+    if remote_wins == 0:
         return local
-    if WILDCARD_CONTACT in chosen:
-        return _apply_wildcard_removal(chosen, local, remote)
-    if news == count == len(chosen):
+    if WILDCARD_CONTACT in newest_bindings:
+        return _apply_wildcard_removal(newest_bindings, local, remote)
+    if remote_wins == count == len(newest_bindings):
         return remote
-    return _build_merged_record(chosen)
+    return _build_merged_record(newest_bindings)
 
 
 def _apply_wildcard_removal(
@@ -171,18 +173,18 @@ def _apply_wildcard_removal(
     `local` is this node's record and `remote` is the peer's. For each binding in either record,
     `newest_bindings` holds the newer copy, as a pair of record and offset.
     """
-    wildcard_record, everything_at = newest_bindings[WILDCARD_CONTACT]
-    if get_u16(wildcard_record, everything_at + FLAGS_OFFSET) & TOMBSTONE_FLAG:
+    wildcard_record, wildcard_offset = newest_bindings[WILDCARD_CONTACT]
+    if get_u16(wildcard_record, wildcard_offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
         for name in list(newest_bindings):
             payload, offset = newest_bindings[name]
-            if is_binding_older(payload, offset, wildcard_record, everything_at):
+            if is_binding_older(payload, offset, wildcard_record, wildcard_offset):
                 del newest_bindings[name]
-    from_ours = 0
+    local_count = 0
     for payload, _ in newest_bindings.values():
-        from_ours += payload is local
-    if from_ours == len(newest_bindings) == binding_count(local):
+        local_count += payload is local
+    if local_count == len(newest_bindings) == binding_count(local):
         return local
-    if from_ours == 0 and len(newest_bindings) == binding_count(remote):
+    if local_count == 0 and len(newest_bindings) == binding_count(remote):
         return remote
     return _build_merged_record(newest_bindings)
 
@@ -193,10 +195,10 @@ def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: in
     The first binding is at `offset` in the record `payload`, and the second is at `other_offset` in
     the record `other`. The ID of the writing node breaks a tie.
     """
-    left = get_u64(payload, offset)
-    right = get_u64(other, other_offset)
-    if left != right:
-        return left < right
+    value = get_u64(payload, offset)
+    other_value = get_u64(other, other_offset)
+    if value != other_value:
+        return value < other_value
     return get_u16(payload, offset + ORIGIN_NODE_OFFSET) < get_u16(
         other, other_offset + ORIGIN_NODE_OFFSET
     )
@@ -206,8 +208,8 @@ def _keep_newer_binding(
     newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, offset: int
 ) -> bool:
     name = binding_merge_key(payload, offset)
-    held = newest_bindings.get(name)
-    if held is not None and not is_peer_binding_newer(payload, offset, held[0], held[1]):
+    current = newest_bindings.get(name)
+    if current is not None and not is_peer_binding_newer(payload, offset, current[0], current[1]):
         return False
     newest_bindings[name] = (payload, offset)
     return True
@@ -241,11 +243,11 @@ def _count_bindings_that_fit(
 
 
 def _retention_rank(payload: bytes, offset: int) -> tuple[bool, int, int]:
-    live = (
+    is_live = (
         get_u16(payload, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG == 0
         or binding_merge_key(payload, offset) == WILDCARD_CONTACT
     )
-    return live, get_u64(payload, offset), get_u16(payload, offset + ORIGIN_NODE_OFFSET)
+    return is_live, get_u64(payload, offset), get_u16(payload, offset + ORIGIN_NODE_OFFSET)
 
 
 def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
@@ -254,14 +256,16 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     head = bytearray(HEADER_BYTES + count * BINDING_HEADER_BYTES)
     pieces = [b""]
     size = len(head)
-    to = HEADER_BYTES
+    header_offset = HEADER_BYTES
     for payload, offset in bindings:
-        head[to : to + BINDING_HEADER_BYTES] = payload[offset : offset + BINDING_HEADER_BYTES]
+        head[header_offset : header_offset + BINDING_HEADER_BYTES] = payload[
+            offset : offset + BINDING_HEADER_BYTES
+        ]
         text = _binding_strings(payload, offset)
-        put_u32(head, to + STRINGS_START_OFFSET, size)
+        put_u32(head, header_offset + STRINGS_START_OFFSET, size)
         pieces.append(text)
         size += len(text)
-        to += BINDING_HEADER_BYTES
+        header_offset += BINDING_HEADER_BYTES
     head[0] = FORMAT_VERSION
     head[1] = count
     put_u32(head, 4, size)
@@ -306,10 +310,10 @@ class BindingsCodec(RecordCodec):
                 and get_u16(body, offset + STRING_LENGTHS_OFFSET) == 0
             ):
                 return False
-            later = binding_string_offset(body, offset, BINDING_STRING_COUNT)
+            extensions_offset = binding_string_offset(body, offset, BINDING_STRING_COUNT)
             if (
                 count_valid_pairs(
-                    body, later, binding_strings_end_offset(body, offset), 0xFF, 0xFFFF
+                    body, extensions_offset, binding_strings_end_offset(body, offset), 0xFF, 0xFFFF
                 )
                 < 0
             ):
@@ -332,16 +336,16 @@ class BindingsCodec(RecordCodec):
         The sum for the live bindings is stored in `live_data_fingerprint`, and that for the
         tombstones of removed bindings in `tombstone_fingerprint`.
         """
-        live = 0
-        dead = 0
+        live_hash = 0
+        tombstone_hash = 0
         for index in range(binding_count(body)):
             offset = HEADER_BYTES + index * BINDING_HEADER_BYTES
             if get_u16(body, offset + FLAGS_OFFSET) & TOMBSTONE_FLAG:
-                dead = (dead + _binding_fingerprint(body, offset)) & U64_MASK
+                tombstone_hash = (tombstone_hash + _binding_fingerprint(body, offset)) & U64_MASK
             else:
-                live = (live + _binding_fingerprint(body, offset)) & U64_MASK
-        self.live_data_fingerprint = live
-        self.tombstone_fingerprint = dead
+                live_hash = (live_hash + _binding_fingerprint(body, offset)) & U64_MASK
+        self.live_data_fingerprint = live_hash
+        self.tombstone_fingerprint = tombstone_hash
         return 0
 
     def hash_static_part(self, body: bytes) -> int:
@@ -389,8 +393,8 @@ class BindingsCodec(RecordCodec):
         q = draft.buffer
         q[0] = FORMAT_VERSION
         put_u32(q, 4, len(local))
-        whole = draft.to_bytes()
-        return whole if self.is_valid_body(whole) else None
+        expanded = draft.to_bytes()
+        return expanded if self.is_valid_body(expanded) else None
 
     def merge(self, local: bytes, remote: bytes) -> bytes:
         """Merge a peer's location record `remote` into the local record `local`.
@@ -410,9 +414,9 @@ class BindingsCodec(RecordCodec):
         its expiry time, because that node's clock may differ from ours.
         """
         count = binding_count(body)
-        over = 0
+        expired_count = 0
         for index in range(count):
-            over += _is_expired(
+            expired_count += _is_expired(
                 body,
                 HEADER_BYTES + index * BINDING_HEADER_BYTES,
                 local_node_id,
@@ -420,7 +424,7 @@ class BindingsCodec(RecordCodec):
                 grace_s,
                 tombstone_cutoff,
             )
-        if over == 0 and count > 0:
+        if expired_count == 0 and count > 0:
             return body
         selected: list[tuple[bytes, int]] = []
         for index in range(count):

@@ -92,24 +92,24 @@ def compute_row_changes(
     date. A row with a higher version was written with a wrong clock. That row is deleted first,
     because a write never replaces a row with a higher version.
     """
-    before = known_rows or NO_KNOWN_ROWS
-    versions = before.versions_by_row_id
+    known = known_rows or NO_KNOWN_ROWS
+    versions = known.versions_by_row_id
     live = [binding for binding in bindings if not binding.flags & TOMBSTONE_FLAG]
     tombstones = [binding for binding in bindings if binding.flags & TOMBSTONE_FLAG]
     removed = [
-        tombstone for tombstone in tombstones if tombstone.version > before.newest_tombstone_version
+        tombstone for tombstone in tombstones if tombstone.version > known.newest_tombstone_version
     ]
     is_equal = sorted(versions.values()) == sorted(binding.version for binding in live)
-    if is_equal and not removed and before.static_fields_digest != DIGEST_AFTER_UNCERTAIN_COMMIT:
+    if is_equal and not removed and known.static_fields_digest != DIGEST_AFTER_UNCERTAIN_COMMIT:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if default_domain else key
-    now = dict(zip(binding_contact_ids(name, live, by_call_id), live, strict=True))
+    binding_by_id = dict(zip(binding_contact_ids(name, live, by_call_id), live, strict=True))
     rows = [
         location_row(key, binding, identity, to_db_time)
-        for identity, binding in now.items()
+        for identity, binding in binding_by_id.items()
         if binding.version != versions.get(identity)
-        or before.static_fields_digest == DIGEST_AFTER_UNCERTAIN_COMMIT
+        or known.static_fields_digest == DIGEST_AFTER_UNCERTAIN_COMMIT
     ]
     if default_domain and domain == default_domain:
         for row in rows:
@@ -117,21 +117,21 @@ def compute_row_changes(
     deleted = {
         identity: version
         for identity, version in versions.items()
-        if identity not in now or version > now[identity].version
+        if identity not in binding_by_id or version > binding_by_id[identity].version
     }
     for item in removed:
-        guesses = [contact_id(name, item.contact), legacy_contact_id(key, item.contact)]
-        gone = list(deleted) if is_wildcard_tombstone(item) else guesses
-        for identity in gone:
-            if identity not in now and item.contact:
+        possible_ids = [contact_id(name, item.contact), legacy_contact_id(key, item.contact)]
+        removed_ids = list(deleted) if is_wildcard_tombstone(item) else possible_ids
+        for identity in removed_ids:
+            if identity not in binding_by_id and item.contact:
                 deleted[identity] = max(item.version, deleted.get(identity, 0))
-    held = [(identity, item.version) for identity, item in now.items()]
+    new_rows = [(identity, item.version) for identity, item in binding_by_id.items()]
     removal_version = max([item.version for item in tombstones], default=0)
     return RowChanges(
         rows,
         deleted,
         removed,
-        make_known_rows(held, 0, removal_version) if held or tombstones else None,
+        make_known_rows(new_rows, 0, removal_version) if new_rows or tombstones else None,
     )
 
 
@@ -171,17 +171,17 @@ def merge_loaded_bindings(
     binding.
     """
     merged = list(stored)
-    changed = False
-    removed = max([old.version for old in stored if is_wildcard_tombstone(old)], default=0)
+    has_changed = False
+    removal_version = max([old.version for old in stored if is_wildcard_tombstone(old)], default=0)
     for row in loaded:
-        if row.version <= removed:
+        if row.version <= removal_version:
             continue
         index = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
         if index < 0:
             if row.is_live(now):
                 merged.append(row)
-                changed = True
+                has_changed = True
         elif row.version > merged[index].version:
             merged[index] = row
-            changed = True
-    return merged if changed else None
+            has_changed = True
+    return merged if has_changed else None

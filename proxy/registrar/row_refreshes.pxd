@@ -14,7 +14,7 @@ cpdef long long static_fields_digest(bytes payload) except? 0
 @cython.locals(key=bytes, payload=bytes, p="const unsigned char *", rest="long long",
                version="unsigned long long", new_version="unsigned long long",
                modified="long long", last_time="long long", cseq="unsigned int",
-               refreshed=list, after=dict, others=list, rows=tuple, when=str)
+               refreshes=list, new_rows=dict, full_writes=list, rows=tuple, db_time=str)
 cpdef object plan_location_writes(
     object keys, SharedHashTable table, dict known_rows, unsigned int node, object to_db_time
 )

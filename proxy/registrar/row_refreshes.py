@@ -79,20 +79,20 @@ def plan_location_writes(
     the AoRs of the changed records in `table`, and `known_rows` describes their current database
     rows. `node` is this node's ID. `to_db_time` converts a Unix time to the database's format.
     """
-    refreshed: list[RefreshUpdateParameters] = []
-    after: dict[bytes, KnownDatabaseRows] = {}
-    others: list[tuple[bytes, bytes | None]] = []
+    refreshes: list[RefreshUpdateParameters] = []
+    new_rows: dict[bytes, KnownDatabaseRows] = {}
+    full_writes: list[tuple[bytes, bytes | None]] = []
     last_time = -1
-    when = ""
+    db_time = ""
     for key in keys:
         payload = table.read_with_commit_stamp(key)[0]
         previous_rows = known_rows.get(key)
         if payload is None or previous_rows is None:
-            others.append((key, payload))
+            full_writes.append((key, payload))
             continue
         rest = previous_rows.static_fields_digest
         if not rest or rest != static_fields_digest(payload):
-            others.append((key, payload))
+            full_writes.append((key, payload))
             continue
         rows = previous_rows.row_ids_and_versions
         version = rows[1]
@@ -101,24 +101,24 @@ def plan_location_writes(
         if new_version == version:
             continue  # already written
         if get_u16(p, HEADER_BYTES + ORIGIN_NODE_OFFSET) != node:
-            others.append((key, payload))  # another node may have written it first
+            full_writes.append((key, payload))  # another node may have written it first
             continue
         modified = get_u32(p, HEADER_BYTES + MODIFIED_TIME_OFFSET)
         if modified != last_time:
             last_time = modified
-            when = to_db_time(modified)
+            db_time = to_db_time(modified)
         cseq = get_u32(p, HEADER_BYTES + CSEQ_OFFSET)
-        refreshed.append(
+        refreshes.append(
             (
                 rows[0],
                 f"{KV_STORE_VERSION_PREFIX}{version:016x}",
                 get_u32(p, HEADER_BYTES + EXPIRES_OFFSET),
                 cseq if cseq < MAX_DB_CSEQ else MAX_DB_CSEQ,
-                when,
+                db_time,
                 f"{KV_STORE_VERSION_PREFIX}{new_version:016x}",
             )
         )
-        after[key] = KnownDatabaseRows(
+        new_rows[key] = KnownDatabaseRows(
             (rows[0], new_version), rest, previous_rows.newest_tombstone_version
         )
-    return LocationWritePlan(refreshed, after, others)
+    return LocationWritePlan(refreshes, new_rows, full_writes)

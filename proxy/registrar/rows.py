@@ -133,8 +133,8 @@ def fit_to_column(column: str, value: bytes, kv_items: dict[str, str]) -> str:
     `kv_store` column.
     """
     text = value.decode("utf-8", "replace")
-    is_whole = "\0" not in text and "\ufffd" not in text
-    if is_whole and len(text) <= COLUMN_WIDTHS[column] and text[-1:] != " ":
+    is_storable = "\0" not in text and "\ufffd" not in text
+    if is_storable and len(text) <= COLUMN_WIDTHS[column] and text[-1:] != " ":
         return text
     kv_items[f"_{column}"] = value.decode("latin-1")
     return text.replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
@@ -148,12 +148,12 @@ def ascii_only_row(row: LocationRow) -> LocationRow:
         value = row[column]
         if isinstance(value, str) and not value.isascii() and f"_{column}" not in kv_items:
             kv_items[f"_{column}"] = value.encode().decode("latin-1")
-    plain = {
+    ascii_row = {
         name: value.encode("ascii", "replace").decode() if isinstance(value, str) else value
         for name, value in row.items()
     }
-    plain["kv_store"] = _encode_kv_store(int(version, 16), kv_items)
-    return plain
+    ascii_row["kv_store"] = _encode_kv_store(int(version, 16), kv_items)
+    return ascii_row
 
 
 def read_kv_store_version(kv_store: Any) -> int:
@@ -176,10 +176,10 @@ def parse_kv_store(kv_store: Any) -> dict[str, str]:
         return {}
     if not isinstance(parsed, dict):
         return {}
-    found = {name: value for name, value in parsed.items() if isinstance(value, str)}
+    items = {name: value for name, value in parsed.items() if isinstance(value, str)}
     if NUL_PLACEHOLDER in kv_store or NUL_PLACEHOLDER_AS_JSON in kv_store:
-        found = {name: value.replace(NUL_PLACEHOLDER, "\0") for name, value in found.items()}
-    return found
+        items = {name: value.replace(NUL_PLACEHOLDER, "\0") for name, value in items.items()}
+    return items
 
 
 class LocationRowReader:
@@ -223,10 +223,10 @@ class LocationRowReader:
         )
         binding.version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
-        changed = binding.version // VERSION_CLOCK_TICKS_PER_SECOND or self.db_time_to_seconds(
+        modified_at = binding.version // VERSION_CLOCK_TICKS_PER_SECOND or self.db_time_to_seconds(
             row["last_modified"]
         )
-        binding.modified = min(max(changed, 0), MAX_TIMESTAMP)
+        binding.modified = min(max(modified_at, 0), MAX_TIMESTAMP)
         binding.tag = kv_items.get("_st", "").encode("latin-1", "ignore")
         binding.extensions = _parse_extensions(kv_items.get("_la", ""))
         binding.reg_id = _int_from_column(kv_items.get("_ri"), MAX_TIMESTAMP)
@@ -250,9 +250,9 @@ class LocationRowReader:
 
 def _bytes_from_column(column: str, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
     value = row[column]
-    whole = kv_items.get(KV_STORE_KEY_BY_COLUMN[column])
-    if whole is not None:
-        encoded = whole.encode("latin-1", "ignore")
+    full_value = kv_items.get(KV_STORE_KEY_BY_COLUMN[column])
+    if full_value is not None:
+        encoded = full_value.encode("latin-1", "ignore")
         text = fit_to_column(column, encoded, {}).rstrip(" ")
         if str(value or "").rstrip(" ") in (text, text.encode("ascii", "replace").decode()):
             return encoded

@@ -20,5 +20,5 @@ cdef class RegistrarRules:
 
     cpdef unsigned int allowed_methods(self, bytes allow) except? 0
     cpdef bint is_too_brief(self, long long seconds)
-    @cython.locals(shortened="long long", share=double, cut=double)
+    @cython.locals(shortened="long long", fraction=double, jitter_s=double)
     cpdef long long granted_expires(self, long long seconds) except? 0

@@ -79,12 +79,15 @@ class RegistrarRules:
     def _validate_settings(
         self, when_full: str, short_expires: str, path_mode: str, retry_after: int
     ) -> None:
-        longest = self.max_expires
-        for is_valid, sentence in (
-            (0 <= self.min_expires <= longest, "min_expires must be between 0 and max_expires"),
-            (longest <= MAX_EXPIRES_SECONDS, f"max_expires must be at most {MAX_EXPIRES_SECONDS}"),
+        max_expires = self.max_expires
+        for is_valid, message in (
+            (0 <= self.min_expires <= max_expires, "min_expires must be between 0 and max_expires"),
             (
-                self.min_expires <= self.default_expires <= longest,
+                max_expires <= MAX_EXPIRES_SECONDS,
+                f"max_expires must be at most {MAX_EXPIRES_SECONDS}",
+            ),
+            (
+                self.min_expires <= self.default_expires <= max_expires,
                 "default_expires must be between min_expires and max_expires",
             ),
             (self.nat_expires >= 0, "nat_expires must not be negative"),
@@ -105,7 +108,7 @@ class RegistrarRules:
             ),
         ):
             if not is_valid:
-                raise ValueError(sentence)
+                raise ValueError(message)
 
     def allowed_methods(self, allow: bytes) -> int:
         """Return the bit mask for an Allow value, cached because few distinct values occur."""
@@ -136,7 +139,7 @@ class RegistrarRules:
             return self.min_expires
         if seconds > self.max_expires:
             seconds = self.max_expires
-        share: float = self.random_float()
-        cut = seconds * self.expires_jitter * share
-        shortened = seconds - int(cut)
+        fraction: float = self.random_float()
+        jitter_s = seconds * self.expires_jitter * fraction
+        shortened = seconds - int(jitter_s)
         return shortened if shortened > self.min_expires else self.min_expires

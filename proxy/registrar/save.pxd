@@ -54,24 +54,27 @@ cdef class Registrar:
     cdef readonly LocationErrorCounts error_counts
     cdef FastRefresh fast_refresh
     cdef public object on_binding_event
-    @cython.locals(table=SharedHashTable, rules=RegistrarRules, faults=LocationErrorCounts,
+    @cython.locals(table=SharedHashTable, rules=RegistrarRules, errors=LocationErrorCounts,
                    fast_refresh=FastRefresh,
-                   registration=ParsedRegister, refreshed=RegisterResult, result=RegisterResult,
+                   registration=ParsedRegister, refresh_result=RegisterResult,
+                   result=RegisterResult,
                    aor=bytes, headers=bytes, now="long long", _=int)
     cpdef RegisterResult save(self, Message request, Address source, bytes listener,
                               long long now_ms)
     @cython.locals(domains=Domains, targets=list, key=bytes)
     cpdef list lookup_targets(self, Uri uri, str method, unsigned int now)
-    @cython.locals(payload=bytes, count=Py_ssize_t, offset=Py_ssize_t, single=bint)
+    @cython.locals(payload=bytes, count=Py_ssize_t, offset=Py_ssize_t, is_single_refresh=bint)
     cdef RegisterResult try_register(self, ParsedRegister registration)
-    @cython.locals(contact=ContactValue, record=bytes, due="unsigned int",
-                   units="unsigned int", result=RegisterResult)
+    @cython.locals(contact=ContactValue, record=bytes, next_expiry_at="unsigned int",
+                   gauge_value="unsigned int", result=RegisterResult)
     cdef RegisterResult _refresh_binding(self, ParsedRegister registration, bytes payload,
         Py_ssize_t count,
                                 unsigned long long commit_stamp, Py_ssize_t offset)
-    @cython.locals(stored=list, live=list, rules=RegistrarRules, each_leaves_one=bint, gone=list,
-                   plan=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
-                   bindings=list, result=RegisterResult, has_room=bint)
+    @cython.locals(
+        stored=list, live=list, rules=RegistrarRules, needs_tombstones=bint, tombstones=list,
+        update=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
+        bindings=list, result=RegisterResult, has_capacity=bint,
+    )
     cdef RegisterResult _update_bindings(self, ParsedRegister registration, bytes payload,
         Py_ssize_t count,
                                 unsigned long long commit_stamp)

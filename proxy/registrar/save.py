@@ -108,7 +108,7 @@ class Registrar:
         An invalid request yields an error response, not an exception. Status 0 means that the
         record is locked and no response should be sent; the phone retransmits after half a second.
         """
-        table, rules, faults, fast_refresh = (
+        table, rules, errors, fast_refresh = (
             self.table,
             self.rules,
             self.error_counts,
@@ -123,11 +123,11 @@ class Registrar:
             if headers is not None:
                 if _may_use_outbound(request, headers):
                     headers += outbound_require_header(request, rules.accepts_path)
-                refreshed = _make_result(200, b"OK", headers, fast_refresh.aor)
-                refreshed.is_record_changed = True
-                return refreshed
+                refresh_result = _make_result(200, b"OK", headers, fast_refresh.aor)
+                refresh_result.is_record_changed = True
+                return refresh_result
             if fast_refresh.conflicts:
-                faults.commit_conflicts += fast_refresh.conflicts
+                errors.commit_conflicts += fast_refresh.conflicts
                 fast_refresh.conflicts = 0
             registration = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = registration.aor
@@ -139,16 +139,16 @@ class Registrar:
                 result = self.try_register(registration)
                 if result is not None:
                     return result
-                faults.commit_conflicts += 1
+                errors.commit_conflicts += 1
         except RequestRejected as error:
             return _make_result(error.status, error.reason.encode(), error.headers, aor)
         except BadMessage as error:
             return _make_result(error.status, error.reason.encode(), b"", aor)
         except LockTimeout:
-            faults.lock_timeouts += 1
+            errors.lock_timeouts += 1
             return _make_result(0, b"", b"", aor)
         except ShmError:
-            faults.table_full += 1
+            errors.table_full += 1
         return _make_result(503, b"Service Unavailable", rules.retry_after, aor)
 
     def lookup_targets(self, uri: Uri, method: str, now: int) -> list[Target]:
@@ -179,12 +179,12 @@ class Registrar:
             if count < 0:
                 self.error_counts.corrupt_records += 1
                 count = 0
-        single = (
+        is_single_refresh = (
             len(registration.contacts) == 1
             and not registration.has_wildcard_contact
             and not registration.push_tokens
         )
-        if payload is not None and count and single:
+        if payload is not None and count and is_single_refresh:
             offset = _find_refreshed_binding(payload, count, registration)
             if offset:
                 return self._refresh_binding(registration, payload, count, commit_stamp, offset)
@@ -218,8 +218,13 @@ class Registrar:
             contact.q,
             registration.rules.node,
         )
-        due, units = next_expiry(record, count), location_gauge_increment(record, count)
-        if not self.table.commit(registration.aor, commit_stamp, record, due, units):
+        next_expiry_at, gauge_value = (
+            next_expiry(record, count),
+            location_gauge_increment(record, count),
+        )
+        if not self.table.commit(
+            registration.aor, commit_stamp, record, next_expiry_at, gauge_value
+        ):
             return None
         result = _make_200_ok_result(registration, record, count)
         result.is_record_changed = True
@@ -238,37 +243,37 @@ class Registrar:
         rules = registration.rules
         # Create the tombstones first, because `compute_binding_update` modifies the bindings in
         # place.
-        each_leaves_one = rules.replicated and not registration.has_wildcard_contact
-        gone = (
-            make_binding_tombstones(live, registration.now, rules.node) if each_leaves_one else []
+        needs_tombstones = rules.replicated and not registration.has_wildcard_contact
+        tombstones = (
+            make_binding_tombstones(live, registration.now, rules.node) if needs_tombstones else []
         )
-        plan = compute_binding_update(live, registration)
-        if not plan.needs_write:
+        update = compute_binding_update(live, registration)
+        if not update.needs_write:
             return _make_200_ok_result(registration, payload, count)
-        if payload is None and not plan.has_changes and has_excess_tombstones(self.table):
+        if payload is None and not update.has_changes and has_excess_tombstones(self.table):
             return _make_200_ok_result(
                 registration, None, 0
             )  # no room for a tombstone of a binding that only other nodes may have
         version = self.version_clock.next_version(registration.now_ms, _highest_version(stored))
-        for binding in plan.changed_bindings:
+        for binding in update.changed_bindings:
             binding.version = version
-        bindings = plan.bindings
+        bindings = update.bindings
         if rules.replicated:
-            gone += make_binding_tombstones(
-                plan.removals_of_unknown_contacts, registration.now, rules.node
+            tombstones += make_binding_tombstones(
+                update.removals_of_unknown_contacts, registration.now, rules.node
             )
-            bindings = bindings_with_tombstones(bindings, stored, gone, version)
+            bindings = bindings_with_tombstones(bindings, stored, tombstones, version)
         record = encode(bindings) if bindings else None
-        witness = self.on_binding_event if plan.history_event_kind else None
-        has_room = payload is not None or self.table.count < self.table.capacity
-        if witness is not None and has_room:
+        on_event = self.on_binding_event if update.history_event_kind else None
+        has_capacity = payload is not None or self.table.count < self.table.capacity
+        if on_event is not None and has_capacity:
             # before the commit, so that a crash here causes a retransmission
-            witness(plan.history_event_kind, registration)
+            on_event(update.history_event_kind, registration)
         if not commit_location_record(self.table, registration.aor, commit_stamp, record):
             return None
-        if witness is not None and not has_room:
+        if on_event is not None and not has_capacity:
             # a full table can accept one more record after a writer died
-            witness(plan.history_event_kind, registration)
+            on_event(update.history_event_kind, registration)
         result = _make_200_ok_result(registration, record, len(bindings))
         result.is_record_changed = True
         return result

@@ -12,7 +12,9 @@ cpdef list wildcard_contact_bindings()
 cpdef bint is_wildcard_tombstone(Binding binding) except -1
 @cython.locals(binding=Binding)
 cpdef list make_binding_tombstones(list bindings, unsigned int now, unsigned int node)
-@cython.locals(binding=Binding, old=Binding, item=Binding, names=set, dead=dict, name=bytes,
-               tombstones=list, wildcard=Binding, least="unsigned long long")
+@cython.locals(
+    binding=Binding, old=Binding, item=Binding, names=set, tombstone_by_key=dict, name=bytes,
+    tombstones=list, wildcard=Binding, wildcard_version="unsigned long long",
+)
 cpdef list bindings_with_tombstones(list remaining, list stored, list new_tombstones,
     unsigned long long version)

@@ -91,17 +91,19 @@ def bindings_with_tombstones(
     older than a `Contact: *` tombstone. If there are too many tombstones, only the newest are kept.
     """
     names = {binding_key(binding) for binding in remaining}
-    dead: dict[bytes, Binding] = {}
+    tombstone_by_key: dict[bytes, Binding] = {}
     for old in stored:
         if old.flags & TOMBSTONE_FLAG:
-            dead[binding_key(old)] = old
+            tombstone_by_key[binding_key(old)] = old
     for item in new_tombstones:
         item.version = version
-        dead[binding_key(item)] = item
-    wildcard = dead.get(WILDCARD_CONTACT)
-    least = 0 if wildcard is None else wildcard.version
+        tombstone_by_key[binding_key(item)] = item
+    wildcard = tombstone_by_key.get(WILDCARD_CONTACT)
+    wildcard_version = 0 if wildcard is None else wildcard.version
     tombstones = [
-        item for name, item in dead.items() if name not in names and item.version >= least
+        item
+        for name, item in tombstone_by_key.items()
+        if name not in names and item.version >= wildcard_version
     ]
     if len(tombstones) > MAX_TOMBSTONES_PER_AOR:
         tombstones.sort(key=_newest_first_sort_key)

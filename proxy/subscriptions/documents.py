@@ -31,9 +31,9 @@ ON_THE_PHONE_ACTIVITY: Final = (
 )
 
 
-def dialog_info_document(watched: bytes, version: int, dialog: str) -> bytes:
+def dialog_info_document(watched_uri: bytes, version: int, dialog: str) -> bytes:
     """Return a user's full dialog state as an `application/dialog-info+xml` body."""
-    return DIALOG_INFO_TEMPLATE.format(version, xml_attribute(watched), dialog).encode()
+    return DIALOG_INFO_TEMPLATE.format(version, xml_attribute(watched_uri), dialog).encode()
 
 
 def dialog_element(
@@ -70,22 +70,22 @@ def dialog_element(
     )
 
 
-def presence_document(watched: bytes, state: str) -> bytes:
+def presence_document(watched_uri: bytes, state: str) -> bytes:
     """Return a user's presence as an `application/pidf+xml` body with RPID (RFC 4480)."""
-    return PIDF_TEMPLATE.format(xml_attribute(watched), state).encode()
+    return PIDF_TEMPLATE.format(xml_attribute(watched_uri), state).encode()
 
 
 def presence_state(phones: list[Target], calls: list[UserRoleInCall]) -> str:
     """Return the PIDF content for a user's presence: open, closed, or "on the phone" if the user is
     in an answered call.
     """
-    if any(not part.is_ringing for part in calls):
+    if any(not role.is_ringing for role in calls):
         return (
             PIDF_TUPLE_TEMPLATE.format("open", "<note>On the phone</note>") + ON_THE_PHONE_ACTIVITY
         )
     # a negative q means that it fails its NAT pings
-    is_there = any(phone.q >= 0 for phone in phones)
-    return PIDF_TUPLE_TEMPLATE.format("open" if is_there else "closed", "")
+    is_registered = any(phone.q >= 0 for phone in phones)
+    return PIDF_TUPLE_TEMPLATE.format("open" if is_registered else "closed", "")
 
 
 def party_elements(uri: bytes) -> str:
@@ -109,5 +109,5 @@ def xml_attribute(value: bytes) -> str:
 
 def xml_text(value: bytes) -> str:
     """Decode bytes from a SIP message for XML, dropping unprintable characters."""
-    found = value.decode("utf-8", "replace")
-    return found if found.isprintable() else "".join(filter(str.isprintable, found))
+    text = value.decode("utf-8", "replace")
+    return text if text.isprintable() else "".join(filter(str.isprintable, text))

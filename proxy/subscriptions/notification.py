@@ -48,8 +48,8 @@ class Notification(NamedTuple):
     @classmethod
     def decode(cls, data: bytes) -> Notification:
         """Parse a notification serialized by `encode`."""
-        aor, watcher, number, left, body = [value for _, value in decode_pairs(data)]
-        return cls(aor, decode(watcher)[0], int(number), int(left), body)
+        aor, watcher, number, remaining_s, body = [value for _, value in decode_pairs(data)]
+        return cls(aor, decode(watcher)[0], int(number), int(remaining_s), body)
 
     def routing(self, real_address: bytes) -> DialogRouting:
         """Return the Request-URI, Route, next hop and socket for sending this NOTIFY.

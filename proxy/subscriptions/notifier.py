@@ -131,8 +131,8 @@ class Notifier:
             subscription.modified >= wall_s - MAX_NOTIFY_DELIVERY_S
             for subscription in self._subscriptions.list_subscriptions(aor)
         )
-        spread = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
-        self.on_subscription_change(aor, now + spread * WATCHED_USER_RECHECK_INTERVAL_S)
+        jitter_s = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
+        self.on_subscription_change(aor, now + jitter_s * WATCHED_USER_RECHECK_INTERVAL_S)
 
     def on_subscription_change(self, aor: bytes, now: float) -> None:
         """Schedule NOTIFYs as needed for a user whose watchers have subscribed or unsubscribed."""
@@ -141,11 +141,11 @@ class Notifier:
 
     def on_registration_change(self, aor: bytes, now: float, wall_s: int) -> None:
         """Schedule a BLF and presence update if a REGISTER has changed a watched user's phones."""
-        watched = self._watched_users.get(aor)
-        if watched is None:
+        user = self._watched_users.get(aor)
+        if user is None:
             return
         phones = self.user_calls.registered_phones(aor, wall_s)
-        if watched.phone_ids != phones.keys():
+        if user.phone_ids != phones.keys():
             self._schedule_check(aor, now)
         elif aor in self._connected_phones_by_aor:  # the same phone may have a new connection
             self._connected_phones_by_aor[aor] = (
@@ -176,30 +176,30 @@ class Notifier:
         If `include_older` is True, all other watchers also get their state again at their next
         regular check.
         """
-        for aor, watched in self._watched_users.items():
+        for aor, user in self._watched_users.items():
             is_recent = any(
                 notified.sent_at >= now - MAX_NOTIFY_DELIVERY_S
-                for notified in watched.notified_states.values()
+                for notified in user.notified_states.values()
             )
             if is_recent:
                 self._schedule_check(aor, now)
             if is_recent or include_older:
-                for name, notified in watched.notified_states.items():
-                    watched.notified_states[name] = notified._replace(state=None)
+                for name, notified in user.notified_states.items():
+                    user.notified_states[name] = notified._replace(state=None)
 
     def probe_watched_calls(self) -> None:
         """Schedule a check of whether each call of a BLF-watched user is still in progress.
 
         The end of a call may have been missed, which would leave its BLF state busy.
         """
-        watched = (
+        call_keys = (
             key
             for key, parties in self.user_calls.live_calls()
             if any(
                 self._aor_by_phone_id.get(party, party) in self._watched_users for party in parties
             )
         )
-        self._possibly_ended_call_keys = list(watched)
+        self._possibly_ended_call_keys = list(call_keys)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Send the BLF and presence NOTIFYs that are due, and run the periodic call and connection
@@ -232,10 +232,10 @@ class Notifier:
 
     def _notify_watchers(self, aor: bytes, now: float, wall_ms: int) -> None:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
-        wall = wall_ms // 1_000
+        wall_s = wall_ms // 1_000
         watchers = self._subscriptions.list_subscriptions(aor)
-        phones_by_id = self.user_calls.registered_phones(aor, wall) if watchers else {}
-        before = self._update_indexes(aor, watchers, frozenset(phones_by_id), wall)
+        phones_by_id = self.user_calls.registered_phones(aor, wall_s) if watchers else {}
+        old_states = self._update_indexes(aor, watchers, frozenset(phones_by_id), wall_s)
         self._connected_phones_by_aor.pop(aor, None)
         if not watchers:
             return
@@ -244,11 +244,13 @@ class Notifier:
         state_by_package = self._state_by_event_package(
             aor, phones_by_id, PRESENCE_PACKAGE in packages
         )
-        after = self._watched_users[aor].notified_states
-        settled = True
+        new_states = self._watched_users[aor].notified_states
+        is_up_to_date = True
         for watcher, package in zip(watchers, packages, strict=True):
-            notified, state_xml = before.get(watcher.instance), state_by_package[package]
-            notified_state = NotifiedState(now, watcher.cseq, not watcher.is_live(wall), state_xml)
+            notified, state_xml = old_states.get(watcher.instance), state_by_package[package]
+            notified_state = NotifiedState(
+                now, watcher.cseq, not watcher.is_live(wall_s), state_xml
+            )
             if not watcher.is_unresponsive and (
                 notified is None or not notified.is_up_to_date(notified_state)
             ):
@@ -259,14 +261,14 @@ class Notifier:
                 else:
                     retry_at = now + NOTIFY_RETRY_DELAY_S
                 if retry_at:
-                    settled = False
+                    is_up_to_date = False
                     self._schedule_check(aor, retry_at)
             if notified is not None:
-                after[watcher.instance] = notified
+                new_states[watcher.instance] = notified
             if not notified_state.is_terminated:
-                self._schedule_check(aor, now + watcher.expires - wall)
-        if settled:
-            self._subscriptions.remove_expired(aor, self._get_expiry_cutoffs(wall))
+                self._schedule_check(aor, now + watcher.expires - wall_s)
+        if is_up_to_date:
+            self._subscriptions.remove_expired(aor, self._get_expiry_cutoffs(wall_s))
 
     def _update_indexes(
         self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall_s: int
@@ -303,7 +305,7 @@ class Notifier:
     ) -> dict[bytes, str]:
         """Return a user's current state for each event package."""
         calls = self.user_calls.find_calls_of_user(aor, phones_by_id)
-        first = calls[0] if calls else None
+        first_call = calls[0] if calls else None
         phones = [
             phone
             for phone in phones_by_id.values()
@@ -312,7 +314,7 @@ class Notifier:
         if with_presence and any(b";flow=" in phone.received for phone in phones_by_id.values()):
             self._connected_phones_by_aor[aor] = [*phones_by_id.values()], bool(phones)
         return {
-            DIALOG_PACKAGE: dialog_element(first, b"sip:" + aor, self._shows_caller_identity),
+            DIALOG_PACKAGE: dialog_element(first_call, b"sip:" + aor, self._shows_caller_identity),
             PRESENCE_PACKAGE: presence_state(phones, calls) if with_presence else "",
         }
 
@@ -324,10 +326,10 @@ class Notifier:
         if not self._is_node_responsible_for_watcher(watcher):
             return True
         cseq = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1
-        watched = watcher.extensions.get(WATCHED_URI_FIELD, b"")
+        watched_uri = watcher.extensions.get(WATCHED_URI_FIELD, b"")
         if subscription_event_package(watcher) == PRESENCE_PACKAGE:
-            body = presence_document(watched, state_xml)
+            body = presence_document(watched_uri, state_xml)
         else:
-            body = dialog_info_document(watched, cseq, state_xml)
+            body = dialog_info_document(watched_uri, cseq, state_xml)
         expires_s = max(watcher.expires - wall_ms // 1_000, 0)
         return self._send_notification(Notification(aor, watcher, cseq, expires_s, body))

@@ -65,7 +65,7 @@ def parse_event_package(header: bytes) -> bytes:
 
 def subscription_keys(aor: bytes) -> list[bytes]:
     """Return all table keys under which a user's subscriptions may be stored."""
-    return [aor + number for number in RECORD_KEY_SUFFIXES]
+    return [aor + suffix for suffix in RECORD_KEY_SUFFIXES]
 
 
 def watched_aor(key: bytes) -> bytes:
@@ -107,12 +107,12 @@ class Subscriptions:
 
     def list_subscriptions(self, aor: bytes) -> list[Binding]:
         """Return all subscriptions to a user, including expired ones."""
-        found: list[Binding] = []
+        watchers: list[Binding] = []
         for key in subscription_keys(aor):
             payload = self.table.read(key)
             if payload is not None:
-                found += decode_watchers(payload)
-        return found
+                watchers += decode_watchers(payload)
+        return watchers
 
     def find_subscription(self, aor: bytes, subscription_id: bytes) -> Binding | None:
         """Return the subscription with this ID, even if it has just expired, or None."""
@@ -158,7 +158,7 @@ class Subscriptions:
             stored = decode_watchers(payload)
             bindings = [old for old in stored if old.instance != watcher.instance]
             watcher.version = self.version_clock.next_version(
-                now_ms, max([w.version for w in stored], default=0)
+                now_ms, max([binding.version for binding in stored], default=0)
             )
             if commit_bindings(self.table, key, commit_stamp, [*bindings, watcher]):
                 return True
@@ -173,7 +173,7 @@ class Subscriptions:
         subscription is chosen, or else the first one with room. Return its key, content and commit
         stamp, or None if the user has too many watchers.
         """
-        found, watching = None, 0
+        record_slot, watcher_count = None, 0
         size = MAX_RECORD_BYTES - len(encode([watcher]))
         for key in subscription_keys(aor):
             payload, commit_stamp = self.table.read_with_commit_stamp(key)
@@ -181,14 +181,14 @@ class Subscriptions:
                 return key, payload, commit_stamp
             count = 0 if payload is None else max(binding_count(payload), 0)
             if payload is not None:
-                watching += count_live_bindings(payload, count, now)
+                watcher_count += count_live_bindings(payload, count, now)
             if (
-                found is None
+                record_slot is None
                 and count < MAX_BLF_WATCHERS_PER_RECORD
                 and len(payload or b"") <= size
             ):
-                found = key, payload, commit_stamp
-        return found if watching < MAX_BLF_WATCHERS_PER_USER else None
+                record_slot = key, payload, commit_stamp
+        return record_slot if watcher_count < MAX_BLF_WATCHERS_PER_USER else None
 
     def terminate_silently(self, aor: bytes, subscription_id: bytes, now_ms: int) -> None:
         """Terminate a subscription without a NOTIFY, because the watcher no longer knows it."""

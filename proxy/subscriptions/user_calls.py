@@ -127,20 +127,20 @@ class UserCallIndex:
         BLF state may have changed.
         """
         is_known = payload is not None and is_record_well_formed(payload)
-        now = frozenset(self._parties_of(payload)) if is_known and payload else NO_CALL_PARTIES
+        parties = frozenset(self._parties_of(payload)) if is_known and payload else NO_CALL_PARTIES
         is_live = (
             is_known and payload is not None and payload[at.STATE_OFFSET] != DialogState.DELETED
         )
-        before = self._parties_by_call_key.pop(key, NO_CALL_PARTIES)
-        for party in before - now if is_live else before:
+        old_parties = self._parties_by_call_key.pop(key, NO_CALL_PARTIES)
+        for party in old_parties - parties if is_live else old_parties:
             self._call_keys_by_party[party].discard(key)
             if not self._call_keys_by_party[party]:
                 del self._call_keys_by_party[party]
         if is_live:
-            self._parties_by_call_key[key] = now
-            for party in now - before:
+            self._parties_by_call_key[key] = parties
+            for party in parties - old_parties:
                 self._call_keys_by_party[party].add(key)
-        return before | now
+        return old_parties | parties
 
     def live_calls(self) -> Iterator[tuple[bytes, frozenset[bytes]]]:
         """Yield the key and the parties of each live call."""
@@ -160,13 +160,13 @@ class UserCallIndex:
         keys = set().union(
             *(self._call_keys_by_party.get(party, ()) for party in (aor, *phones_by_id))
         )
-        found: list[UserRoleInCall] = []
+        roles: list[UserRoleInCall] = []
         for key in keys:
             payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
-                found += self._roles_in_call(decode(key, payload), aor, phones_by_id)
+                roles += self._roles_in_call(decode(key, payload), aor, phones_by_id)
         return sorted(
-            found,
+            roles,
             key=lambda call_role: (
                 not call_role.is_ringing,
                 call_role.call.created_ms,
@@ -205,12 +205,12 @@ class UserCallIndex:
         phones = possible_phone_ids(
             caller.contact, caller.real_address, caller.route_set, call.source
         )
-        is_theirs = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
-        if (is_theirs or not phones.isdisjoint(phones_by_id)) and is_party_present(call, True):
+        is_users_leg = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
+        if (is_users_leg or not phones.isdisjoint(phones_by_id)) and is_party_present(call, True):
             yield UserRoleInCall(call, None)
         if not is_party_present(call, False):
             return
-        is_called, is_up = (
+        is_callee, is_up = (
             self._aor_for_uri(call.to_uri) == aor,
             call.state >= DialogState.CONFIRMED_NA,
         )
@@ -218,11 +218,11 @@ class UserCallIndex:
             phones = possible_phone_ids(
                 leg.contact, leg.real_address, leg.route_set, leg.destination
             )
-            is_theirs = not phones.isdisjoint(phones_by_id) or (
-                is_called and is_leg_to_own_phone(leg, phones_by_id)
+            is_users_leg = not phones.isdisjoint(phones_by_id) or (
+                is_callee and is_leg_to_own_phone(leg, phones_by_id)
             )
-            rings = leg.state == DialogState.EARLY and not is_up
-            if is_theirs and (leg.is_confirmed or rings):
+            is_ringing = leg.state == DialogState.EARLY and not is_up
+            if is_users_leg and (leg.is_confirmed or is_ringing):
                 yield UserRoleInCall(call, leg)
 
 
@@ -235,9 +235,9 @@ def is_leg_to_own_phone(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
     """
     if not phones_by_id:
         return not leg.flags & at.LEG_FLAG_NOT_REGISTERED_PHONE
-    where = leg.destination.removesuffix(b":5060")
+    destination = leg.destination.removesuffix(b":5060")
     return any(
-        where
+        destination
         in (phone.received.removesuffix(b":5060"), normalize_contact(phone.uri).rpartition(b"@")[2])
         for phone in phones_by_id.values()
     )
