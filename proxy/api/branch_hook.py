@@ -25,9 +25,11 @@ class BranchHook(Feature):
         if not targets or request.in_dialog or request.is_from_peer_node or request.final_status:
             return
         # A request that is repeated with trunk credentials has the same target, already changed.
-        sent = [] if request.fork is None else [branch.target for branch in request.fork.branches]
+        earlier_targets = (
+            [] if request.fork is None else [branch.target for branch in request.fork.branches]
+        )
         gateways = dict(request.relay_state.gateways_tried or ())
         for target in targets:
-            if target not in sent:
+            if target not in earlier_targets:
                 name = gateways.get(target)
                 self._handler(request, target, None if name is None else name.decode())

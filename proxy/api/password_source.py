@@ -54,9 +54,11 @@ class PolicyPasswords:
         """Look up a user's password with the policy's password source if it has one; pass any other
         query to the database.
         """
-        find: PasswordSourceHandler | None = self._worker.features[PolicyServices].find_password
+        find_password: PasswordSourceHandler | None = self._worker.features[
+            PolicyServices
+        ].find_password
         if (
-            find is None
+            find_password is None
             or kind != SUBSCRIBER_QUERY_KIND
             or not isinstance(pending, PendingUserQuery)
         ):
@@ -64,7 +66,7 @@ class PolicyPasswords:
         elif self._worker.pending_operations.start_operation(
             pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now
         ):
-            PasswordLookup(self._worker, find, pending).start_lookup()
+            PasswordLookup(self._worker, find_password, pending).start_lookup()
 
 
 class PasswordLookup(Task):
@@ -98,9 +100,9 @@ class PasswordLookup(Task):
     def on_policy_error(self, error: BaseException) -> None:
         """Handle an exception in `find_password` by failing the query."""
         super().on_policy_error(error)
-        is_away = type(error) is LookupError or isinstance(error, OSError)
+        is_unavailable = type(error) is LookupError or isinstance(error, OSError)
         self._pending_query.finish(
-            PasswordResult(QueryStatus.UNAVAILABLE if is_away else QueryStatus.FAILED, [])
+            PasswordResult(QueryStatus.UNAVAILABLE if is_unavailable else QueryStatus.FAILED, [])
         )
 
     def log_context(self) -> dict[str, object]:

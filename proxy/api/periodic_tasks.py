@@ -26,12 +26,12 @@ class PeriodicJobs:
     def __init__(
         self,
         worker: WorkerContext,
-        runs: PeriodicTaskCoordinator,
+        coordinator: PeriodicTaskCoordinator,
         is_process_alive: Callable[[int], bool],
         is_active_for_tag: Callable[[str], bool],
     ) -> None:
         self._worker = worker
-        self._shared_job_run_table = runs
+        self._shared_job_run_table = coordinator
         self._process_liveness_check = is_process_alive
         self._sharing_tag_active_check = is_active_for_tag
         self._jobs: Iterable[PeriodicJobFunction] = ()
@@ -45,11 +45,11 @@ class PeriodicJobs:
         now_ms = int(1_000 * self._worker.now)
         for job in self._jobs:
             seconds, tag = job.every  # type: ignore[attr-defined]
-            name, every_ms = job.__name__.encode(), int(1_000 * seconds)
+            name, interval_ms = job.__name__.encode(), int(1_000 * seconds)
             if tag and not self._sharing_tag_active_check(tag):
                 continue
             if self._shared_job_run_table.try_begin_run(
-                name, every_ms, now_ms, self._process_liveness_check
+                name, interval_ms, now_ms, self._process_liveness_check
             ):
                 self._worker.counters.add(TIMED_RUNS, 1)
                 PeriodicJobRun(

@@ -36,9 +36,9 @@ class PolicyTasks:
     def on_event(self, message: bytes) -> None:
         """Start the policy's `on_event` handlers for an event, given as the webhook's JSON."""
         for handler in self._handlers_by_event.get(orjson.loads(message)["type"], ()):
-            run = HandlerRun(self._worker, handler.__name__)
+            handler_run = HandlerRun(self._worker, handler.__name__)
             # each handler may change its copy
-            run.start_with_argument(handler, orjson.loads(message))
+            handler_run.start_with_argument(handler, orjson.loads(message))
 
 
 class HandlerRun(Task):

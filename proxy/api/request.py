@@ -397,16 +397,16 @@ class Request(ProxyRequest, Server):
     async def _transfer(
         self, on_leave: str, notify: str, music: bytes, renegotiate: bool
     ) -> Request | None:
-        accepted = await accept_refer(self, on_leave, notify, music, renegotiate)
-        if accepted is None:
+        transfer = await accept_refer(self, on_leave, notify, music, renegotiate)
+        if transfer is None:
             return None
         transferee_address = self.source, self.listener
         call = make_request_billed_to_user(
-            self.worker, accepted.invite, *transferee_address, accepted.user
+            self.worker, transfer.invite, *transferee_address, transfer.user
         )
-        if accepted.user is not None:
-            call.relay_state.redirect_or_refer_uri = accepted.invite.request_uri
-        await accepted.continue_policy_with_invite(self, call)
+        if transfer.user is not None:
+            call.relay_state.redirect_or_refer_uri = transfer.invite.request_uri
+        await transfer.continue_policy_with_invite(self, call)
         assert isinstance(call, Request)
         return call
 
@@ -537,10 +537,10 @@ class Request(ProxyRequest, Server):
 
     async def _alias_lookup(self) -> bool:
         user_lookup = self.worker.features.get(UserLookup)
-        found = None if user_lookup is None else await resolve_alias(user_lookup, self.uri)
-        if found is None:
+        resolved = None if user_lookup is None else await resolve_alias(user_lookup, self.uri)
+        if resolved is None:
             return False
-        self.relay_state.request_uri = found
+        self.relay_state.request_uri = resolved
         self._uri = None
         return True
 
@@ -554,18 +554,20 @@ class Request(ProxyRequest, Server):
         for feature in worker.features.save_registration_hooks:
             if feature.save_registration(self):
                 return
-        local: Address = worker.identity.listeners[self.listener]
-        result = worker.registrar.save(self.message, self.source, local.uri_target, worker.wall_ms)
+        local_address: Address = worker.identity.listeners[self.listener]
+        result = worker.registrar.save(
+            self.message, self.source, local_address.uri_target, worker.wall_ms
+        )
         if not result.status:  # the phone will retransmit
             self.drop()
             return
-        accepted = result.status < 300
-        if not accepted:
+        is_accepted = result.status < 300
+        if not is_accepted:
             self.rejected_by = REJECTED_BAD_REQUEST
-        if self.source.flow and accepted and worker.flow_tables is not None:
+        if self.source.flow and is_accepted and worker.flow_tables is not None:
             worker.flow_tables.mark_registered(self.source.flow)
-        worker.counters.add(REGISTRAR_ACCEPTED_REGS if accepted else REGISTRAR_REJECTED_REGS, 1)
-        if accepted:
+        worker.counters.add(REGISTRAR_ACCEPTED_REGS if is_accepted else REGISTRAR_REJECTED_REGS, 1)
+        if is_accepted:
             for feature in worker.features.delay_register_response_hooks:
                 if feature.delay_register_response(self, result):
                     return
@@ -589,12 +591,12 @@ class Request(ProxyRequest, Server):
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
         """
-        called = self.worker.emergency_matcher.dialled_number(
+        uri_number = self.worker.emergency_matcher.dialled_number(
             parse_uri(self.relay_state.request_uri)
         )
-        dialled = as_text(number) or called.decode("utf-8", "replace")
+        dialled_number = as_text(number) or uri_number.decode("utf-8", "replace")
         caller = parse_uri(self.message.from_uri)
-        return find_routes(self.worker, dialled, caller, group)
+        return find_routes(self.worker, dialled_number, caller, group)
 
     def relay_to(
         self,
@@ -621,8 +623,10 @@ class Request(ProxyRequest, Server):
             silence: Seconds to wait for any response from a gateway.
             resource: A load_balancer resource. If given, only its limits count.
         """
-        where = as_text(gateways) if isinstance(gateways, bytes) else gateways
-        return relay_to(self, where, key, at_most, try_next, timeout, silence, as_text(resource))
+        destination = as_text(gateways) if isinstance(gateways, bytes) else gateways
+        return relay_to(
+            self, destination, key, at_most, try_next, timeout, silence, as_text(resource)
+        )
 
     def _change_name_addr(
         self,
@@ -647,9 +651,9 @@ class Request(ProxyRequest, Server):
             except BadMessage as error:
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
         # by an earlier call of this method
-        changed = self.relay_state.header_changes().changed_value(header)
+        current_value = self.relay_state.header_changes().changed_value(header)
         address = parse_name_addr(
-            changed or self.message.value(self.message.first_header_index(header))
+            current_value or self.message.value(self.message.first_header_index(header))
         )
         if user is not None or host is not None:
             user = None if user is None else as_bytes(user)
@@ -691,9 +695,9 @@ def follow_if_redirected(
     """
     if not 200 <= getattr(outcome, "status", 0) < 300:  # a wrong argument fails when awaited
         return follow_redirect(request, outcome, max_redirects)
-    answered = Pending()
-    answered.finish(outcome)
-    return answered
+    pending = Pending()
+    pending.finish(outcome)
+    return pending
 
 
 def has_identity_headers(message: Message) -> bool:

@@ -58,13 +58,13 @@ def every(seconds: float, tag: str = "") -> Callable[[PeriodicJobFunction], Peri
     if not 1 <= seconds <= MAX_JOB_INTERVAL_S:
         raise ValueError(f"every() takes 1 to {MAX_JOB_INTERVAL_S} seconds, not {seconds!r}")
 
-    def timed(work: PeriodicJobFunction) -> PeriodicJobFunction:
-        if not iscoroutinefunction(work):
+    def decorate(function: PeriodicJobFunction) -> PeriodicJobFunction:
+        if not iscoroutinefunction(function):
             raise TypeError(f"@every({seconds}) must decorate an `async def`")
-        work.every = seconds, tag  # type: ignore[attr-defined]
-        return work
+        function.every = seconds, tag  # type: ignore[attr-defined]
+        return function
 
-    return timed
+    return decorate
 
 
 class Server(_Runner):
@@ -145,8 +145,8 @@ class Server(_Runner):
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
         self.count_policy_operation()
-        queries = self.worker.features[PolicySqlClient]
-        pending = queries.start_query(as_text(statement), values, timeout, is_typed)
+        sql_client = self.worker.features[PolicySqlClient]
+        pending = sql_client.start_query(as_text(statement), values, timeout, is_typed)
         return MustAwaitWrapper("sql_query", pending)
 
     def sql_execute(
@@ -160,10 +160,10 @@ class Server(_Runner):
             raise RuntimeError("this node has no databases")
         self.ensure_worker_owns_request()
         self.count_policy_operation()
-        changing: Pending = self.worker.features[PolicySqlClient].start_write(
+        pending: Pending = self.worker.features[PolicySqlClient].start_write(
             as_text(statement), values, timeout
         )
-        return changing
+        return pending
 
     def pipe(
         self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None
@@ -212,12 +212,12 @@ class Server(_Runner):
         )
         validate_request_spec(spec)
         self.ensure_worker_owns_request()
-        sending = PolicyRequestSender(
+        request_sender = PolicyRequestSender(
             self.worker, spec, b"%d %b" % (self.operation_count, self.policy_invocation_id())
         )
-        self.start_pending_timeout(sending, timeout)
-        sending.send()
-        return sending
+        self.start_pending_timeout(request_sender, timeout)
+        request_sender.send()
+        return request_sender
 
     def translate(self, number: StrOrBytes, plan: int = 1) -> Translation | None:
         """Translate a number by the `dialplan` table; return None if no rule matches."""

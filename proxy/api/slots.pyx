@@ -12,10 +12,10 @@ cdef extern from *:
     """
     #include <structmember.h>
 
-    static int put_slot(PyObject *owner, const char *name, Py_ssize_t offset)
+    static int add_slot(PyObject *owner, const char *name, Py_ssize_t offset)
     {
         PyTypeObject *type = (PyTypeObject *)owner;
-        PyMemberDef *slot = PyMem_Calloc(1, sizeof(PyMemberDef)); /* as long as its class */
+        PyMemberDef *slot = PyMem_Calloc(1, sizeof(PyMemberDef)); /* never freed */
         PyObject *member;
         int failed;
 
@@ -36,7 +36,7 @@ cdef extern from *:
         return failed;
     }
 
-    static int put_in_class(PyObject *owner, PyObject *name, PyObject *method)
+    static int set_class_attribute(PyObject *owner, PyObject *name, PyObject *method)
     {
         int failed = PyDict_SetItem(((PyTypeObject *)owner)->tp_dict, name, method);
 
@@ -44,19 +44,19 @@ cdef extern from *:
         return failed;
     }
 
-    static Py_ssize_t value_at;
+    static Py_ssize_t value_offset;
 
-    static PySendResult give_value(PyObject *known, PyObject *sent, PyObject **result)
+    static PySendResult send_value(PyObject *awaitable, PyObject *sent, PyObject **result)
     {
-        *result = Py_NewRef(*(PyObject **)((char *)known + value_at));
+        *result = Py_NewRef(*(PyObject **)((char *)awaitable + value_offset));
         return PYGEN_RETURN;
     }
 
-    /* An `await` of such an object ends at once, without an exception that has the value. */
-    static int give_at_once(PyObject *owner, Py_ssize_t offset)
+    /* Make `await` return the value directly, which avoids raising StopIteration. */
+    static int complete_without_exception(PyObject *owner, Py_ssize_t offset)
     {
-        value_at = offset;
-        ((PyTypeObject *)owner)->tp_as_async->am_send = give_value;
+        value_offset = offset;
+        ((PyTypeObject *)owner)->tp_as_async->am_send = send_value;
         return 0;
     }
 
@@ -64,9 +64,9 @@ cdef extern from *:
     #define REQUEST struct __pyx_obj_5proxy_4core_7request_ServerRequest
     #define URI struct __pyx_obj_5proxy_3sip_3uri_Uri
     """
-    int put_slot(object owner, const char *name, Py_ssize_t offset) except -1
-    int put_in_class(object owner, object name, object method) except -1
-    int give_at_once(object owner, Py_ssize_t offset) except -1
+    int add_slot(object owner, const char *name, Py_ssize_t offset) except -1
+    int set_class_attribute(object owner, object name, object method) except -1
+    int complete_without_exception(object owner, Py_ssize_t offset) except -1
     Py_ssize_t VALUE "offsetof(KNOWN, value)"
     Py_ssize_t METHOD "offsetof(REQUEST, method)"
     Py_ssize_t MESSAGE "offsetof(REQUEST, message)"
@@ -77,18 +77,18 @@ cdef extern from *:
     Py_ssize_t HOST "offsetof(URI, host)"
 
 
-put_slot(ServerRequest, b"method", METHOD)
-put_slot(ServerRequest, b"message", MESSAGE)
-put_slot(ServerRequest, b"source", SOURCE)
-put_slot(ServerRequest, b"last_hop", LAST_HOP)
-put_slot(ServerRequest, b"in_dialog", IN_DIALOG)
-put_slot(Uri, b"user", USER)
-put_slot(Uri, b"host", HOST)
+add_slot(ServerRequest, b"method", METHOD)
+add_slot(ServerRequest, b"message", MESSAGE)
+add_slot(ServerRequest, b"source", SOURCE)
+add_slot(ServerRequest, b"last_hop", LAST_HOP)
+add_slot(ServerRequest, b"in_dialog", IN_DIALOG)
+add_slot(Uri, b"user", USER)
+add_slot(Uri, b"host", HOST)
 
 
 def put_method(owner, name, method):
     """Add or replace a method of a compiled class, for calls from Python code."""
-    put_in_class(owner, name, method)
+    set_class_attribute(owner, name, method)
 
 
 @cython.no_gc
@@ -103,10 +103,11 @@ cdef class Known:
         raise StopIteration(self.value)
 
 
-give_at_once(Known, VALUE)
+complete_without_exception(Known, VALUE)
 
 
 cdef Known known(object value):
-    cdef Known made = Known.__new__(Known)
-    made.value = value
-    return made
+    """Return an awaitable that completes immediately with `value`."""
+    cdef Known awaitable = Known.__new__(Known)
+    awaitable.value = value
+    return awaitable

@@ -65,9 +65,9 @@ cdef class Branch(TransactionUser):
     cdef public Address destination
     cdef public object resume_after_takeover
     cdef init_branch(self, BranchOwner fork, Target target, int max_breadth)
-    @cython.locals(context=BranchOwner)
+    @cython.locals(fork=BranchOwner)
     cdef int record_provisional(self, int status, double now) except -1
-    @cython.locals(left=double, layer=TransactionLayer)
+    @cython.locals(remaining_s=double, layer=TransactionLayer)
     cpdef schedule_timer_c(self, WorkerContext worker, double now)
 
 @cython.locals(target=Target, groups=list)

@@ -140,32 +140,32 @@ class Branch(TransactionUser):
         Return `status` unchanged.
         """
         self.has_provisional_response = True
-        context = self.fork
-        if self.ringing_since == 0 and 180 <= status < 190 and context is not None:
-            self.ringing_since = 0.0 if status == context.non_ringing_18x_status else now
+        fork = self.fork
+        if self.ringing_since == 0 and 180 <= status < 190 and fork is not None:
+            self.ringing_since = 0.0 if status == fork.non_ringing_18x_status else now
         return status
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Pass a response to the fork, unless the branch has failed over to another address."""
-        context = self.fork
-        if client is not self.client_transaction or context is None:
+        fork = self.fork
+        if client is not self.client_transaction or fork is None:
             return
         try:
-            context.on_branch_response(self, response, now)
+            fork.on_branch_response(self, response, now)
         except BadMessage as error:
-            context.on_unusable_response(self, response, error, now)
+            fork.on_unusable_response(self, response, error, now)
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
         """Pass the result of the DNS lookup for this branch's target to the fork."""
-        context = self.fork  # local reference: the call below may release it
-        if context is not None and self.state == RESOLVING_DNS:
-            context.on_branch_resolved(self, dns_result)
+        fork = self.fork  # local reference: the call below may release it
+        if fork is not None and self.state == RESOLVING_DNS:
+            fork.on_branch_resolved(self, dns_result)
 
     def on_slow_response(self, client: Transaction, now: float) -> None:
         """Notify the fork that the client transaction still has no response."""
-        context = self.fork
-        if client is self.client_transaction and context is not None:
-            context.on_response_overdue(now)
+        fork = self.fork
+        if client is self.client_transaction and fork is not None:
+            fork.on_response_overdue(now)
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the fork when the client transaction ends."""
@@ -177,35 +177,35 @@ class Branch(TransactionUser):
 
         The fork tries the next address (RFC 3263 §4.3), or else treats the branch as a 408 (§16.8).
         """
-        context = self.fork
-        if transaction is self.client_transaction and context is not None:
-            context.on_branch_failed(self, 408, now)
+        fork = self.fork
+        if transaction is self.client_transaction and fork is not None:
+            fork.on_branch_failed(self, 408, now)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Treat a transport error as 503 (§16.9), or as 430 for a closed flow (RFC 5626 §5.3)."""
-        context = self.fork
-        if transaction is self.client_transaction and context is not None:
-            context.on_branch_failed(
+        fork = self.fork
+        if transaction is self.client_transaction and fork is not None:
+            fork.on_branch_failed(
                 self, STATUS_FLOW_FAILED if transaction.address.flow else 503, now
             )
 
     def on_timer(self, timer: int, now: float) -> None:
         """Handle the response timeout, the CANCEL timeout or timer C."""
-        context = self.fork
-        if self.state == FINAL_RESPONSE_RECEIVED or context is None:
+        fork = self.fork
+        if self.state == FINAL_RESPONSE_RECEIVED or fork is None:
             return
         if timer == RESPONSE_TIMEOUT_TIMER_ID:
             if self.state <= CALLING and not self.is_timed_out and now >= self.response_deadline:
-                context.on_response_timeout(self, now)
+                fork.on_response_timeout(self, now)
         elif timer == CANCEL_TIMEOUT_TIMER_ID:
-            context.abandon_branch(self, now)
+            fork.abandon_branch(self, now)
         # a shorter rest would restart a 0 s timer repeatedly
         elif now + 0.002 < self.timer_c_deadline:
-            self.schedule_timer_c(context.worker, now)
+            self.schedule_timer_c(fork.worker, now)
         else:
-            context.worker.counters.add(TIMER_C_FIRED, 1)
-            context.worker.counters.add(TM_TIMEOUT_FINALRESPONSE_INV, 1)
-            context.on_timer_c(self, now)
+            fork.worker.counters.add(TIMER_C_FIRED, 1)
+            fork.worker.counters.add(TM_TIMEOUT_FINALRESPONSE_INV, 1)
+            fork.on_timer_c(self, now)
 
     def schedule_timer_c(self, worker: WorkerContext, now: float) -> None:
         """Schedule the next check of timer C, at most 64*T1 ahead.
@@ -214,11 +214,11 @@ class Branch(TransactionUser):
         therefore keep even a short call in memory that long. The delay is rounded up to whole
         seconds, because each distinct duration needs its own timer queue.
         """
-        left = float(int(self.timer_c_deadline - now + 0.999))
+        remaining_s = float(int(self.timer_c_deadline - now + 0.999))
         layer = worker.transaction_layer
-        if left > layer.transaction_timeout:
-            left = layer.transaction_timeout
-        layer.timers.start(now, left, self, TIMER_C)
+        if remaining_s > layer.transaction_timeout:
+            remaining_s = layer.transaction_timeout
+        layer.timers.start(now, remaining_s, self, TIMER_C)
 
 
 def group_by_q(targets: list[Target]) -> list[list[Target]]:

@@ -198,5 +198,5 @@ class ClientRequest(TransactionUser):
         if not self.is_finished:
             self.is_finished = True
             # break a possible reference cycle
-            report, self.on_final_status = self.on_final_status, ignore_status
-            report(status)
+            callback, self.on_final_status = self.on_final_status, ignore_status
+            callback(status)

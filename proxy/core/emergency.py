@@ -26,22 +26,26 @@ class EmergencyMatcher:
     """Matcher for the configured emergency numbers, service URNs and priority namespaces."""
 
     def __init__(self, names: Sequence[bytes]) -> None:
-        words = [name.lower() for name in names]
-        self.numbers = [word for word in words if word.isdigit()]
+        entries = [name.lower() for name in names]
+        self.numbers = [entry for entry in entries if entry.isdigit()]
         self._max_number_length = max(map(len, self.numbers), default=0)
-        urns = [word for word in words if word.startswith(b"urn:")]
-        spaces = [word for word in words if word not in self.numbers and word not in urns]
-        called = [rb"(?:sips?|tel):\+?%b(?=[@;>\s]|$)" % number for number in self.numbers]
-        called += [rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns]  # and its subservices
-        self._uri_pattern = re.compile(b"|".join(called) or b"(?!)", re.IGNORECASE)
-        marked = b"|".join(re.escape(space) for space in spaces) or b"(?!)"
+        urns = [entry for entry in entries if entry.startswith(b"urn:")]
+        namespaces = [entry for entry in entries if entry not in self.numbers and entry not in urns]
+        uri_patterns = [rb"(?:sips?|tel):\+?%b(?=[@;>\s]|$)" % number for number in self.numbers]
+        uri_patterns += [
+            rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns
+        ]  # and its subservices
+        self._uri_pattern = re.compile(b"|".join(uri_patterns) or b"(?!)", re.IGNORECASE)
+        namespace_pattern = b"|".join(re.escape(namespace) for namespace in namespaces) or b"(?!)"
         self._resource_priority_pattern = re.compile(
-            rb"(?:^|[\s,])(?:%b)\." % marked, re.IGNORECASE
+            rb"(?:^|[\s,])(?:%b)\." % namespace_pattern, re.IGNORECASE
         )
-        line = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % marked
-        to = rb"\n(?:To|t)[ \t]*:[^\r\n]*?(?:%b)" % (b"|".join(called) or b"(?!)")
-        first = rb"^\S+ (?:%b)" % (b"|".join(called) or b"(?!)")
-        self._datagram_pattern = re.compile(b"|".join((first, to, line)), re.IGNORECASE)
+        line = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % namespace_pattern
+        to_pattern = rb"\n(?:To|t)[ \t]*:[^\r\n]*?(?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
+        start_line_pattern = rb"^\S+ (?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
+        self._datagram_pattern = re.compile(
+            b"|".join((start_line_pattern, to_pattern, line)), re.IGNORECASE
+        )
 
     def matches_request(self, request: Message) -> bool:
         """Return True if a request belongs to an emergency call."""

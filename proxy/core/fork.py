@@ -122,9 +122,9 @@ class Fork(ResponseContext):
         if len(groups) > 1 and self.relay.message.method == "NOTIFY":
             groups = [[target for group in reversed(groups) for target in group]]
         if len(targets) > MAX_BRANCHES:
-            left_out = len(targets) - MAX_BRANCHES
+            excess = len(targets) - MAX_BRANCHES
             self.worker.log.warning(
-                "too many targets", to=self.relay.request_uri, tried=MAX_BRANCHES, left_out=left_out
+                "too many targets", to=self.relay.request_uri, tried=MAX_BRANCHES, left_out=excess
             )
         self.untried_q_value_groups = (
             self.untried_q_value_groups + groups if self.untried_q_value_groups else groups
@@ -182,19 +182,19 @@ class Fork(ResponseContext):
 
         The count is used to give each attempt its own Via branch parameter.
         """
-        times = 0
+        count = 0
         target = branch.target
-        for other in self.branches:
-            if other is branch:
+        for earlier_branch in self.branches:
+            if earlier_branch is branch:
                 break
-            earlier = other.target
+            earlier_target = earlier_branch.target
             if (
-                earlier.uri == target.uri
-                and earlier.received == target.received
-                and earlier.path == target.path
+                earlier_target.uri == target.uri
+                and earlier_target.received == target.received
+                and earlier_target.path == target.path
             ):
-                times += 1
-        return times
+                count += 1
+        return count
 
     def start_branch(self, target: Target, max_breadth: int, now: float) -> None:
         """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
@@ -207,8 +207,8 @@ class Fork(ResponseContext):
             address = self.relay.resolve_target(target, branch)
         except (BadMessage, NextHopUnreachable) as error:
             self.worker.log.debug("target unusable", target=target.uri, error=str(error))
-            known = self.relay.request_uri[:4].lower() == b"sip:"
-            self.close_branch(branch, 503 if known else 416, None, now)  # §16.3 step 2
+            is_sip_scheme = self.relay.request_uri[:4].lower() == b"sip:"
+            self.close_branch(branch, 503 if is_sip_scheme else 416, None, now)  # §16.3 step 2
             return
         if address is not None:
             branch.address = address
@@ -269,13 +269,13 @@ class Fork(ResponseContext):
         name = relay.make_via_branch(branch.target, attempt)
         worker.transaction_layer.client_transactions.prefetch(name)
         datagram = relay.build_branch_request(branch.target, name, listener, branch.max_breadth)
-        large = worker.large_request_tcp_selector
-        if large is not None and len(datagram) > large.max_udp_bytes:
+        tcp_selector = worker.large_request_tcp_selector
+        if tcp_selector is not None and len(datagram) > tcp_selector.max_udp_bytes:
             if (
                 branch.resolved_address_index == 1
                 and branch.resolved_addresses[0].transport != address.transport
             ):
-                large.mark_tcp_unavailable(address, now)
+                tcp_selector.mark_tcp_unavailable(address, now)
             elif branch.resolved_address_index == 0 and self._try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
@@ -346,10 +346,10 @@ class Fork(ResponseContext):
             if status < 300 and client is not None and message.has(CONTACT):
                 self.record_callee_address(message, branch, client)
             if has_privacy_header(message):
-                hidden = identity_removal_edits(
+                privacy_edits = identity_removal_edits(
                     self.worker, message, self.server_transaction.address
                 )
-                branch.response_header_edits = (*branch.response_header_edits, *hidden)
+                branch.response_header_edits = (*branch.response_header_edits, *privacy_edits)
             branch.forwarded_response = build_forwarded_response(
                 message, branch.response_header_edits
             )
@@ -360,8 +360,8 @@ class Fork(ResponseContext):
         elif branch.state != FINAL_RESPONSE_RECEIVED:
             if status == 503 and self._try_next_address(branch, now):
                 return
-            calls = self.dialog_observer
-            if status == 487 and calls is not None and calls.on_487_response(self, branch):
+            observer = self.dialog_observer
+            if status == 487 and observer is not None and observer.on_487_response(self, branch):
                 self._report_branch_ended(branch, message)
                 self.close_branch(branch, 408, None, now)
             else:
@@ -396,8 +396,8 @@ class Fork(ResponseContext):
 
     def on_2xx(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
         """Forward a 2xx upstream (every one for an INVITE) and cancel the other branches."""
-        first = self.final_status == 0
-        if first or self.is_invite:
+        is_first = self.final_status == 0
+        if is_first or self.is_invite:
             self._forward_response(status, message, branch, now)
         if self.dialog_observer is not None:
             self.dialog_observer.on_response(self, status, message, branch)
@@ -406,15 +406,15 @@ class Fork(ResponseContext):
             branch.status = status
             if not branch.is_timed_out:
                 self.open_branch_count -= 1
-        if first:
+        if is_first:
             self.untried_q_value_groups = None
             if self.open_branch_count:
                 self.cancel_reason_headers = COMPLETED_ELSEWHERE_REASON_HEADER
                 self._cancel_open_branches(now)
-            user = self.owner
+            owner = self.owner
             self.owner = None
-            if user is not None:
-                user.on_fork_succeeded(self, now)
+            if owner is not None:
+                owner.on_fork_succeeded(self, now)
             if self.dialog_observer is not None:
                 self.dialog_observer.on_fork_succeeded(self)
             self.relay = FREED_RELAY_PLACEHOLDER
@@ -445,12 +445,12 @@ class Fork(ResponseContext):
 
     def _try_next_outbound_flow(self, branch: Branch, now: float) -> None:
         """Start a branch over the phone's next outbound flow, if it has one (RFC 5626 §7)."""
-        other = branch.target.other_flow
-        if other is not None and not self.final_status:
-            other.headers = branch.target.headers
-            other.removed_headers = branch.target.removed_headers
+        next_flow = branch.target.other_flow
+        if next_flow is not None and not self.final_status:
+            next_flow.headers = branch.target.headers
+            next_flow.removed_headers = branch.target.removed_headers
             self.open_branch_count += 1
-            self.start_branch(other, branch.max_breadth, now)
+            self.start_branch(next_flow, branch.max_breadth, now)
 
     def close_branch(
         self, branch: Branch, status: int, message: Message | None, now: float
@@ -511,9 +511,9 @@ class Fork(ResponseContext):
         if self.untried_q_value_groups and not self.cancelled:
             self._start_next_q_value_group(now)
             return
-        user = self.owner
-        if user is not None:
-            user.on_all_branches_failed(self, now)
+        owner = self.owner
+        if owner is not None:
+            owner.on_all_branches_failed(self, now)
 
     # -- upstream ---------------------------------------------------------------------------
 
@@ -539,10 +539,10 @@ class Fork(ResponseContext):
         """Forward the best failure response upstream after all branches have failed."""
         self.owner = None
         if not self.final_status:
-            chosen = self.best_failed_branch()
-            self._send_best_failure_response(chosen, now)
+            best = self.best_failed_branch()
+            self._send_best_failure_response(best, now)
             if self.dialog_observer is not None:
-                self.dialog_observer.on_fork_failed(self, chosen)
+                self.dialog_observer.on_fork_failed(self, best)
             self.free_failure_responses()
         self.response_rewriter = None
 
@@ -599,7 +599,7 @@ class Fork(ResponseContext):
         """
         if self.final_status:
             return
-        user, layer = self.owner, self.worker.transaction_layer
+        owner, layer = self.owner, self.worker.transaction_layer
         self.owner = self.dialog_observer = self.response_rewriter = self.untried_q_value_groups = (
             None
         )
@@ -613,8 +613,8 @@ class Fork(ResponseContext):
                 if client is not None:
                     layer.abandon_transaction(client)
         layer.abandon_transaction(self.server_transaction)
-        if user is not None:
-            user.on_peer_takeover()
+        if owner is not None:
+            owner.on_peer_takeover()
 
     def _end_if_other_worker_has_call(self, now: float) -> bool:
         """End this node's fork and return True if another worker or node handles the call.
@@ -628,8 +628,8 @@ class Fork(ResponseContext):
         """
         if self.drop_if_taken_over():
             return True
-        calls = self.dialog_observer
-        if calls is None or self.final_status or self.cancelled:
+        observer = self.dialog_observer
+        if observer is None or self.final_status or self.cancelled:
             return False
         responding = [
             branch
@@ -637,7 +637,7 @@ class Fork(ResponseContext):
             if (branch.has_provisional_response and branch.state != FINAL_RESPONSE_RECEIVED)
             or (branch.status >= 600 and not self.continues_after_6xx)
         ]
-        if not calls.is_handled_by_peer_node(
+        if not observer.is_handled_by_peer_node(
             self.relay, len(responding) > 0, self._branches_without_response()
         ):
             return False
@@ -667,7 +667,7 @@ class Fork(ResponseContext):
 
         That node also keeps the dialog record.
         """
-        user = self.owner
+        owner = self.owner
         self.dialog_observer = None
         for branch in self.branches:
             if branch.state == CALLING and branch.client_transaction is not None:
@@ -675,8 +675,8 @@ class Fork(ResponseContext):
                 self.worker.transaction_layer.abandon_transaction(branch.client_transaction)
         self.end_with_status(status, now)
         self.worker.transaction_layer.abandon_transaction(self.server_transaction)
-        if user is not None:
-            user.on_peer_takeover()
+        if owner is not None:
+            owner.on_peer_takeover()
 
     def time_out_open_branches(self, now: float) -> None:
         """Give up all unanswered branches, because the timeout that the policy gave `relay`
@@ -711,12 +711,12 @@ class Fork(ResponseContext):
         """
         if self.final_status or self._end_if_other_worker_has_call(now):
             return
-        is_wanted = not branch.is_failover_stopped  # no CANCEL or 6xx has arrived meanwhile
+        may_fail_over = not branch.is_failover_stopped  # no CANCEL or 6xx has arrived meanwhile
         has_next_address = branch.state == CALLING and branch.resolved_address_index + 1 < len(
             branch.resolved_addresses
         )
         self._expire_branch(branch, now)
-        if is_wanted and has_next_address:
+        if may_fail_over and has_next_address:
             client = branch.client_transaction
             if client is not None and not self.is_invite:
                 branch.state = FINAL_RESPONSE_RECEIVED
@@ -727,7 +727,7 @@ class Fork(ResponseContext):
             successor.resolved_addresses = branch.resolved_addresses
             successor.resolved_address_index = branch.resolved_address_index + 1
             self.send_branch(successor, now)
-        elif is_wanted:
+        elif may_fail_over:
             self._try_next_outbound_flow(branch, now)
         if self.open_branch_count == 0:
             self.on_no_open_branches(now)

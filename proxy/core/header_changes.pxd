@@ -16,24 +16,24 @@ cdef class HeaderChanges:
     cdef readonly list lines_to_insert
     cdef readonly tuple line_edits
     cpdef bytes added_lines(self)
-    @cython.locals(line=bytes, other=bytes, size=Py_ssize_t)
+    @cython.locals(line=bytes, added_line=bytes, size=Py_ssize_t)
     cpdef add(self, bytes name, bytes value)
     @cython.locals(remaining=list, removed=int)
     cpdef int remove(self, bytes name) except -1
-    @cython.locals(found=list)
+    @cython.locals(indexes=list)
     cpdef replace(self, bytes name, bytes value)
-    @cython.locals(others=list)
+    @cython.locals(other_edits=list)
     cpdef set_line_value(self, int index, bytes value)
     @cython.locals(header_changes=HeaderChanges)
     cpdef HeaderChanges copy_without(self, tuple names)
 
-    @cython.locals(found=list, line=bytes)
+    @cython.locals(values=list, line=bytes)
     cpdef list final_values(self, bytes name)
     cpdef bint has_added_header(self, int header) except -1
-    @cython.locals(first=int, index=int, value=bytes, line=bytes)
+    @cython.locals(first_index=int, index=int, value=bytes, line=bytes)
     cpdef bytes changed_value(self, int header)
 
-@cython.locals(value=bytes, uri=bytes, ours=bint)
+@cython.locals(value=bytes, uri=bytes, is_unusable=bint)
 cpdef bytes find_policy_contact_uri(HeaderChanges changes, ServerIdentity identity)
 cpdef object header_name_key(bytes name)
 cdef int _header_id_of_name(bytes name) except -1

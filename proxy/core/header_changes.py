@@ -77,8 +77,8 @@ class HeaderChanges:
         validate_header_value(value)
         line = b"".join((name, b": ", value, b"\r\n"))
         size = len(line)
-        for other in self.lines_to_insert:
-            size += len(other)
+        for added_line in self.lines_to_insert:
+            size += len(added_line)
         if len(self.lines_to_insert) >= MAX_ADDED_HEADERS or size > MAX_ADDED_HEADERS_BYTES:
             raise ValueError(
                 f"at most {MAX_ADDED_HEADERS} header lines and {MAX_ADDED_HEADERS_BYTES} bytes "
@@ -106,9 +106,9 @@ class HeaderChanges:
         """Replace all lines of a header with a single one, adding it if there is none."""
         validate_header_value(value)
         self.remove(name)
-        found = self.message.header_indexes_by_name(name)
-        if found:
-            self.set_line_value(found[0], value)
+        indexes = self.message.header_indexes_by_name(name)
+        if indexes:
+            self.set_line_value(indexes[0], value)
         else:
             self.add(name, value)
 
@@ -117,9 +117,9 @@ class HeaderChanges:
         if not self.line_edits:
             self.line_edits = ((index, value),)
             return
-        others = [edit for edit in self.line_edits if edit[0] != index]
-        others.append((index, value))
-        self.line_edits = tuple(others)
+        other_edits = [edit for edit in self.line_edits if edit[0] != index]
+        other_edits.append((index, value))
+        self.line_edits = tuple(other_edits)
 
     def copy_without(self, names: tuple[bytes, ...]) -> HeaderChanges:
         """Return a copy of these changes that also removes the headers in `names`."""
@@ -132,15 +132,15 @@ class HeaderChanges:
 
     def final_values(self, name: bytes) -> list[bytes]:
         """Return the values of a header's lines after all changes are applied."""
-        found = []
+        values = []
         for index in self.message.header_indexes_by_name(name):
             value = dict(self.line_edits).get(index, self.message.value(index))
             if value is not None:
-                found.append(value)
+                values.append(value)
         for line in self.lines_to_insert:
             if _line_has_header_name(line, name):
-                found.append(line.partition(b":")[2].strip())
-        return found
+                values.append(line.partition(b":")[2].strip())
+        return values
 
     def has_added_header(self, header: int) -> bool:
         """Return True if the changes add a line of the header with the ID `header`."""
@@ -151,9 +151,9 @@ class HeaderChanges:
 
     def changed_value(self, header: int) -> bytes:
         """Return the new value of a header's first line, or empty bytes if it is unchanged."""
-        first = self.message.first_header_index(header)
+        first_index = self.message.first_header_index(header)
         for index, value in self.line_edits:
-            if index == first and value is not None:
+            if index == first_index and value is not None:
                 return value
         for line in self.lines_to_insert:
             if _header_id_of_line(line) == header:
@@ -172,14 +172,14 @@ def change_body(
     validate_header_value(content_type)
     index = message.first_header_index(CONTENT_TYPE)
     content_type = content_type or changes.changed_value(CONTENT_TYPE)
-    kind = content_type or (message.value(index) if index >= 0 else b"")
-    if body and not kind:
+    body_type = content_type or (message.value(index) if index >= 0 else b"")
+    if body and not body_type:
         raise ValueError("content_type is required when adding a body to a message that has none")
     if len(message.data) - len(message.body) + len(body) > MAX_DATAGRAM_BYTES:
         raise ValueError(f"a message must not exceed {MAX_DATAGRAM_BYTES} bytes")
     changes.remove(b"Content-Type")
     if body and index >= 0:
-        changes.set_line_value(index, kind)
+        changes.set_line_value(index, body_type)
     return with_body(message, body, content_type if body else b"")
 
 
@@ -193,10 +193,10 @@ def find_policy_contact_uri(changes: HeaderChanges | None, identity: ServerIdent
         return b""
     uri = contact_uri(value)
     try:
-        ours = len(uri) > MAX_DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
+        is_unusable = len(uri) > MAX_DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
     except BadMessage:
         return b""
-    return b"" if ours else uri
+    return b"" if is_unusable else uri
 
 
 def header_name_key(name: bytes) -> object:

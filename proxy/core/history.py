@@ -31,12 +31,12 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
         request.relay_state.authenticated_caller,
         message.from_uri if is_call else message.to_uri,
     )
-    is_hidden = is_call and account and is_anonymous_uri(parse_uri(party_uri))
+    is_anonymous = is_call and account and is_anonymous_uri(parse_uri(party_uri))
     log.add_to_history(
         HistoryEvent(
             EventKind.CALL if is_call else EventKind.REFUSED,
             request.worker.wall_ms,
-            account if is_hidden else user_at_host(party_uri),
+            account if is_anonymous else user_at_host(party_uri),
             user_at_host(message.to_uri) if is_call else b"",
             request.source.hostport,
             message.call_id if is_call else b"",
@@ -56,14 +56,14 @@ def add_failed_call_event(request: ServerRequest) -> None:
     This is called when the best failure response is forwarded upstream. An ordinary authentication
     challenge is not recorded.
     """
-    context = request.fork
-    if context is None or not context.branches:
+    fork = request.fork
+    if fork is None or not fork.branches:
         return
-    if is_ordinary_challenge(request.relay_state, context.best_failed_branch()):
+    if is_ordinary_challenge(request.relay_state, fork.best_failed_branch()):
         return
-    told = (
+    details = (
         {}
         if request.cancelled
-        else record_branch_failure(request.relay_state, context.best_failed_branch())
+        else record_branch_failure(request.relay_state, fork.best_failed_branch())
     )
-    add_rejection_event(request, told, context.best_failure_status())
+    add_rejection_event(request, details, fork.best_failure_status())

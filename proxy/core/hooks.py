@@ -436,5 +436,5 @@ _NULL_TOPOLOGY_FILTER = TopologyFilter()
 
 def get_topology_filter(worker: WorkerContext) -> TopologyFilter:
     """Return the worker's topology hiding filter, or a no-op filter if none is installed."""
-    installed = worker.features.topology_filter
-    return _NULL_TOPOLOGY_FILTER if installed is None else installed
+    topology_filter = worker.features.topology_filter
+    return _NULL_TOPOLOGY_FILTER if topology_filter is None else topology_filter

@@ -45,7 +45,10 @@ cdef class ServerIdentity:
     cpdef int select_listener(
         self, Address address, int preferred_listener, int inbound_listener
     ) except -2
-    @cython.locals(found=int, able=int, number=int, listener_address=Address, listener=Address)
+    @cython.locals(
+        compatible=int, first_routable=int, listener_id=int, listener_address=Address,
+        listener=Address,
+    )
     cpdef int find_listener_with_ip_route(self, Address address, int preferred_listener) except -2
-    @cython.locals(listener=Address, other=Address, index=int)
+    @cython.locals(listener=Address, stream_listener=Address, index=int)
     cpdef int find_compatible_listener(self, Address address, int preferred_listener) except -2

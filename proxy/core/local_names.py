@@ -47,34 +47,34 @@ class ServerIdentity:
         local_host_ports: Sequence[bytes] = (),
         node: int = 0,
     ) -> None:
-        shown = [*(advertised or listeners)]
-        shown_streams = shown[len(listeners) :] or [*stream_listeners]
-        shown = shown[: len(listeners)]
-        known = [
-            *enumerate(shown),
-            *enumerate(shown_streams, FIRST_STREAM_LISTENER_ID),
+        public = [*(advertised or listeners)]
+        public_streams = public[len(listeners) :] or [*stream_listeners]
+        public = public[: len(listeners)]
+        numbered = [
+            *enumerate(public),
+            *enumerate(public_streams, FIRST_STREAM_LISTENER_ID),
             *enumerate(listeners),
             *enumerate(stream_listeners, FIRST_STREAM_LISTENER_ID),
         ]
         if stream_listeners:
-            fill = FIRST_STREAM_LISTENER_ID - len(listeners)
-            listeners = [*listeners, *listeners[:1] * fill, *stream_listeners]
-            shown = [*shown, *shown[:1] * fill, *shown_streams]
+            padding = FIRST_STREAM_LISTENER_ID - len(listeners)
+            listeners = [*listeners, *listeners[:1] * padding, *stream_listeners]
+            public = [*public, *public[:1] * padding, *public_streams]
         self.listeners = tuple(listeners)
-        self.advertised_addresses = tuple(shown)
+        self.advertised_addresses = tuple(public)
         self.stream_listeners = stream_listeners
         self.domains = Domains(domains, machine_host_names=local_host_ports)
         self.get_routable_listener_mask = get_routable_listener_mask
-        self.local_host_ports = {(address.host, address.port) for _, address in known}
+        self.local_host_ports = {(address.host, address.port) for _, address in numbered}
         # for users without a domain
         self.default_host = domains[0] if domains else self.listeners[0].host
         self.listener_by_endpoint = {
             (address.host, address.port, TRANSPORT_NAMES[address.transport]): i
-            for i, address in known
+            for i, address in numbered
         }
         self.advertised_name_by_hostport: dict[tuple[bytes, int], bytes] = {}
-        self.listening_ports = {address.port for _, address in known}
-        self.listener_by_socket = {address.uri_target: i for i, address in known}
+        self.listening_ports = {address.port for _, address in numbered}
+        self.listener_by_socket = {address.uri_target: i for i, address in numbered}
         self.via_prefixes = tuple(
             b"Via: SIP/2.0/%b %b%b;branch="
             % (
@@ -82,10 +82,10 @@ class ServerIdentity:
                 address.hostport,
                 b";node=%d" % node if node and address.transport == UDP else b"",
             )
-            for address in shown
+            for address in public
         )
         self.record_route_prefixes = tuple(
-            b"<sip:" + address.uri_target + b";lr" for address in shown
+            b"<sip:" + address.uri_target + b";lr" for address in public
         )
         self._uri_cache: dict[bytes, Uri] = {}
         self._domains_when_uris_cached = self.domains.served
@@ -162,8 +162,8 @@ class ServerIdentity:
         If the URI names no listener, return the fallback index `fallback_listener`.
         """
         key = (uri.host, uri.port or SIP_PORT, uri.transport or TRANSPORT_NAMES[UDP])
-        found: int = self.listener_by_endpoint.get(key, fallback_listener)
-        return found
+        listener: int = self.listener_by_endpoint.get(key, fallback_listener)
+        return listener
 
     def contact_address(self, listener: int, advertised_name: bytes) -> bytes:
         """Return a listener's advertised address for a Contact header, as a URI without `sip:`.
@@ -230,22 +230,25 @@ class ServerIdentity:
         """Return the index of a listener with an IP route to `address`, or -1 if none fits. The
         listener `preferred_listener` is used if possible.
         """
-        found = self.find_compatible_listener(address, preferred_listener)
-        if self.get_routable_listener_mask is None or found < 0:
-            return found
-        leading = self.get_routable_listener_mask(address)  # type: ignore[operator]
-        if not leading or leading >> found & 1:
-            return found
-        able = -1
-        listener_address: Address = self.listeners[found]
-        for number, listener in enumerate(self.listeners):
-            if not leading >> number & 1 or listener.transport != listener_address.transport:
+        compatible = self.find_compatible_listener(address, preferred_listener)
+        if self.get_routable_listener_mask is None or compatible < 0:
+            return compatible
+        routable_mask = self.get_routable_listener_mask(address)  # type: ignore[operator]
+        if not routable_mask or routable_mask >> compatible & 1:
+            return compatible
+        first_routable = -1
+        listener_address: Address = self.listeners[compatible]
+        for listener_id, listener in enumerate(self.listeners):
+            if (
+                not routable_mask >> listener_id & 1
+                or listener.transport != listener_address.transport
+            ):
                 continue
             if listener.is_v6 == listener_address.is_v6:
                 if listener.port == listener_address.port:
-                    return number
-                able = number if able < 0 else able
-        return found if able < 0 else able
+                    return listener_id
+                first_routable = listener_id if first_routable < 0 else first_routable
+        return compatible if first_routable < 0 else first_routable
 
     def find_compatible_listener(self, address: Address, preferred_listener: int) -> int:
         """Return the index of a listener with the same transport and IP version as `address`.
@@ -257,7 +260,10 @@ class ServerIdentity:
             return preferred_listener
         if address.transport == UDP:
             return self.ipv6_listener if address.is_v6 else self.ipv4_listener
-        for index, other in enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID):
-            if other.is_v6 == address.is_v6 and other.transport == address.transport:
+        for index, stream_listener in enumerate(self.stream_listeners, FIRST_STREAM_LISTENER_ID):
+            if (
+                stream_listener.is_v6 == address.is_v6
+                and stream_listener.transport == address.transport
+            ):
                 return index
         return -1

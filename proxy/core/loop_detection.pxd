@@ -9,13 +9,15 @@ from proxy.sip.message cimport Message
 
 cdef int OWN_VIA_BRANCH_BYTES, MAX_SPIRALS, VIA
 
-@cython.locals(message=Message, loop=bytes, values=list, index=Py_ssize_t, via=Via, below=Via,
-               ours=bint)
+@cython.locals(
+    message=Message, loop_hash=bytes, values=list, index=Py_ssize_t, via=Via, next_via=Via,
+    is_own_via=bint,
+)
 cpdef bint has_looped(Relay relay, Address source) except *
 @cython.locals(origin=bytes)
 cdef bint _is_same_sender(Via earlier_via, Via current_via, Address source) except *
 @cython.locals(count=int, via=Via)
 cpdef int spiral_count(Relay relay) except -1
-@cython.locals(worker=WorkerContext, values=list, via=Via, below=Via, origin=bytes,
+@cython.locals(worker=WorkerContext, values=list, via=Via, next_via=Via, origin=bytes,
                index=Py_ssize_t)
 cpdef bytes via_branch_before_spiral(Relay relay)

@@ -28,15 +28,19 @@ def has_looped(relay: Relay, source: Address) -> bool:
         return False  # a request that passed here has at least two Vias
     if message.via_count > MAX_SPIRALS and spiral_count(relay) > MAX_SPIRALS:
         return True
-    loop = hex_digits(relay.get_loop_hash(), 8)
+    loop_hash = hex_digits(relay.get_loop_hash(), 8)
     values = message.values(VIA)
     for index in range(len(values) - 1):
-        if loop in values[index]:
+        if loop_hash in values[index]:
             via = parse_via(values[index])
-            ours = relay.worker.identity.is_listening_address(via.host, via.port)
-            if ours and via.branch[23:31] == loop and len(via.branch) == OWN_VIA_BRANCH_BYTES:
-                below = parse_via(values[index + 1])
-                if _is_same_sender(below, message.via, source):
+            is_own_via = relay.worker.identity.is_listening_address(via.host, via.port)
+            if (
+                is_own_via
+                and via.branch[23:31] == loop_hash
+                and len(via.branch) == OWN_VIA_BRANCH_BYTES
+            ):
+                next_via = parse_via(values[index + 1])
+                if _is_same_sender(next_via, message.via, source):
                     return True
     return False
 
@@ -76,8 +80,8 @@ def via_branch_before_spiral(relay: Relay) -> bytes:
     for index in range(len(values) - 1, 0, -1):
         via = parse_via(values[index - 1])
         if worker.identity.is_listening_address(via.host, via.port):
-            below = parse_via(values[index])
-            _, origin = response_destination(via, below)
-            if worker.signer.verify_via_branch(via.branch, below.branch, origin, relay.message):
-                return below.branch
+            next_via = parse_via(values[index])
+            _, origin = response_destination(via, next_via)
+            if worker.signer.verify_via_branch(via.branch, next_via.branch, origin, relay.message):
+                return next_via.branch
     return b""

@@ -84,8 +84,8 @@ class Outcome(Pending):
         """
         worker, relay = fork.worker, fork.relay
         if self.waiter is not None:
-            until = (fork.relay_deadline_ms + 999) // 1_000
+            expires_at = (fork.relay_deadline_ms + 999) // 1_000
             for feature in worker.features.on_invite_still_ringing_hooks:
                 self.stored_invite_key = (
-                    feature.on_invite_still_ringing(relay, until) or self.stored_invite_key
+                    feature.on_invite_still_ringing(relay, expires_at) or self.stored_invite_key
                 )

@@ -13,11 +13,11 @@ cdef int KIND_REGISTER_REFRESH, KIND_OTHER_REQUEST, RETRY_AFTER_JITTER_MASK
 cdef int SHED_ANSWERED, SHED_LATE
 cdef dict SHEDDING_CLASS_BY_METHOD, SHED_COUNTER_BY_CLASS
 
-@cython.locals(shedder=LoadShedder, kind=int, drawn="unsigned int", verdict=int)
+@cython.locals(shedder=LoadShedder, kind=int, request_hash="unsigned int", verdict=int)
 cpdef bint reject_if_overloaded(
     WorkerContext worker, Message message, Address source, int listener
 ) except -1
-@cython.locals(earliest="unsigned int")
+@cython.locals(min_delay_s="unsigned int")
 cpdef bytes retry_after_header(LoadShedder shedder, unsigned int random_bits)
 @cython.locals(kind=int)
 cpdef int classify_for_load_shedding(

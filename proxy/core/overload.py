@@ -61,8 +61,8 @@ def reject_if_overloaded(
     """
     shedder = worker.load_shedder
     kind = classify_for_load_shedding(worker, message, source)
-    drawn = shedding_hash(message.data, shedder.hash_salt)
-    verdict = shedder.decide_admission(kind, drawn)
+    request_hash = shedding_hash(message.data, shedder.hash_salt)
+    verdict = shedder.decide_admission(kind, request_hash)
     if verdict == VERDICT_ADMIT or worker.emergency_matcher.matches_request(message):
         return False
     worker.counters.add(
@@ -71,7 +71,7 @@ def reject_if_overloaded(
     if verdict == VERDICT_REJECT:
         worker.counters.add(SHED_ANSWERED, 1)
         make_request(worker, message, source, listener).reject(
-            503, retry_after_header(shedder, drawn)
+            503, retry_after_header(shedder, request_hash)
         )
     return True
 
@@ -82,9 +82,9 @@ def retry_after_header(shedder: LoadShedder, random_bits: int) -> bytes:
     The delay varies between the minimum and twice the minimum, so that clients do not all retry at
     once.
     """
-    earliest = shedder.retry_after
+    min_delay_s = shedder.retry_after
     return b"Retry-After: %d\r\n" % (
-        earliest + (random_bits & RETRY_AFTER_JITTER_MASK) % (earliest + 1)
+        min_delay_s + (random_bits & RETRY_AFTER_JITTER_MASK) % (min_delay_s + 1)
     )
 
 

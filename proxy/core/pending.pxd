@@ -10,9 +10,9 @@ cdef class Pending(TimerOwner):
     cdef public PendingOperations operation_tracker
     cdef init_state(self)
     cpdef object outcome(self)
-    @cython.locals(queue=PendingOperations)
+    @cython.locals(tracker=PendingOperations)
     cpdef finish(self, object result)
-    @cython.locals(queue=PendingOperations)
+    @cython.locals(tracker=PendingOperations)
     cpdef on_timer(self, int timer, double now)
 
 cdef class PendingOperations:

@@ -74,10 +74,10 @@ class Pending(TimerOwner):
         self.is_done = True
         self.in_progress = False
         self.result = result
-        queue = self.operation_tracker
+        tracker = self.operation_tracker
         self.operation_tracker = None
-        if queue is not None:
-            queue.on_operation_finished()
+        if tracker is not None:
+            tracker.on_operation_finished()
         waiter = self.waiter
         self.waiter = None
         if waiter is not None:
@@ -86,9 +86,9 @@ class Pending(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Complete the operation with the result `TIMED_OUT`, because its deadline has passed."""
         if not self.is_done:
-            queue = self.operation_tracker
-            if queue is not None:
-                queue.on_operation_timed_out()
+            tracker = self.operation_tracker
+            if tracker is not None:
+                tracker.on_operation_timed_out()
             self.finish(TIMED_OUT)
 
 

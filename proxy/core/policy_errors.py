@@ -31,13 +31,13 @@ class PolicyErrorCounter:
             and len(self.count_by_signature) >= MAX_DISTINCT_POLICY_ERRORS
         ):
             key = ()
-        times = self.count_by_signature[key] = self.count_by_signature.get(key, 0) + 1
+        count = self.count_by_signature[key] = self.count_by_signature.get(key, 0) + 1
         trace = (
             "".join(format_tb(error.__traceback__))[-MAX_TRACEBACK_CHARACTERS:]
-            if times == 1
+            if count == 1
             else ""
         )
-        return times, trace
+        return count, trace
 
 
 def _error_signature(error: BaseException) -> tuple[object, ...]:

@@ -79,9 +79,9 @@ def _code_awaits_a_variable(code: CodeType) -> bool:
     A function that stores an awaitable in a variable may legitimately skip the `await` on some
     paths, so it is exempt from the check for a missing `await`.
     """
-    steps = pairwise(step for step in dis.get_instructions(code) if step.opname != "CACHE")
+    pairs = pairwise(op for op in dis.get_instructions(code) if op.opname != "CACHE")
     return any(
-        after.opname == "GET_AWAITABLE" and "CALL" not in step.opname for step, after in steps
+        next_op.opname == "GET_AWAITABLE" and "CALL" not in op.opname for op, next_op in pairs
     )
 
 
@@ -99,12 +99,12 @@ def wrap_to_accept_str(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method that takes bytes arguments so that it also accepts str."""
 
     @cython.binding(True)  # type: ignore[untyped-decorator]
-    def called(self: Any, *texts: str | bytes) -> Any:
+    def wrapper(self: Any, *texts: str | bytes) -> Any:
         if len(texts) == 1:
             return method(self, as_bytes(texts[0]))
         return method(self, *map(as_bytes, texts))
 
-    return called  # type: ignore[no-any-return]
+    return wrapper  # type: ignore[no-any-return]
 
 
 def target_for(

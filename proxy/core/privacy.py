@@ -63,10 +63,10 @@ def requests_identity_privacy(message: Message, changes: HeaderChanges | None) -
 
 def strip_identity_headers(lines: bytes) -> bytes:
     """Return a target's added header lines without any identity headers."""
-    hidden = [header_name_key(name) for name in IDENTITY_HEADERS]
+    name_keys = [header_name_key(name) for name in IDENTITY_HEADERS]
     header_lines = lines.splitlines(keepends=True)
     return b"".join(
-        line for line in header_lines if header_name_key(line.partition(b":")[0]) not in hidden
+        line for line in header_lines if header_name_key(line.partition(b":")[0]) not in name_keys
     )
 
 

@@ -33,7 +33,7 @@ cdef class ProxyCore:
     cdef readonly WorkerContext worker
     cdef public object policy
     cdef public bint policy_rewrites_caller_id
-    @cython.locals(listener=int, data=bytes, start=Py_ssize_t, part=list, found=list,
+    @cython.locals(listener=int, data=bytes, start=Py_ssize_t, part=list, messages=list,
                    index=Py_ssize_t, response_mask="unsigned int", message=Message,
                    layer=TransactionLayer)
     cpdef receive_batch(self, list batch)
@@ -50,9 +50,9 @@ cdef class ProxyCore:
     cpdef _reject_malformed(self, bytes data, object error, Address source, int listener)
     cpdef bint _reply_stateless(
         self, bytes data, object error, Address source, int listener) except *
-    @cython.locals(worker=WorkerContext, found=int, request=ProxyRequest)
+    @cython.locals(worker=WorkerContext, match=int, request=ProxyRequest)
     cpdef _receive_request(self, Message message, Address source, int listener)
-    @cython.locals(worker=WorkerContext, found=int)
+    @cython.locals(worker=WorkerContext, match=int)
     cpdef _receive_response(self, Message message, Address source, int listener)
     @cython.locals(worker=WorkerContext, server=Transaction)
     cpdef _receive_cancel(self, ProxyRequest request)

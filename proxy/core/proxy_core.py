@@ -99,15 +99,15 @@ class ProxyCore:
         start = 0
         while start < len(batch):
             part = batch[start : start + MESSAGES_PER_PARSE_BATCH]
-            found = [
+            messages = [
                 UNPARSED_RESPONSE_PLACEHOLDER
                 if may_use_response_fast_path(self.worker, data, listener)
                 else _parse_datagram(listener, data)
                 for listener, _, _, data in part
             ]
             response_mask = 0  # bitmask of the datagrams that are responses
-            for index in range(len(found)):
-                parsed = found[index]
+            for index in range(len(messages)):
+                parsed = messages[index]
                 if parsed is UNPARSED_RESPONSE_PLACEHOLDER:
                     response_mask |= 1 << index
                 elif isinstance(parsed, Message):
@@ -116,8 +116,8 @@ class ProxyCore:
                         response_mask |= 1 << index
                     layer.prefetch(message)
             if response_mask:
-                self._handle_selected_datagrams(part, found, response_mask)
-            self._handle_selected_datagrams(part, found, ~response_mask)
+                self._handle_selected_datagrams(part, messages, response_mask)
+            self._handle_selected_datagrams(part, messages, ~response_mask)
             start += MESSAGES_PER_PARSE_BATCH
 
     def _handle_selected_datagrams(
@@ -211,9 +211,9 @@ class ProxyCore:
             self._on_internal_error(parsed, data, source.sockaddr, listener)
         elif classify_datagram(data) == DATAGRAM_KIND_STUN:
             self.worker.counters.add(STUN, 1)
-            answer = stun_binding_response(data, source)
-            if answer:
-                self.worker.transaction_layer.send_stateless(answer, source, listener)
+            response = stun_binding_response(data, source)
+            if response:
+                self.worker.transaction_layer.send_stateless(response, source, listener)
         else:
             self.worker.counters.add(KEEPALIVES, 1)
 
@@ -237,15 +237,15 @@ class ProxyCore:
         self, data: bytes, error: BadMessage, source: Address, listener: int
     ) -> bool:
         """Send a stateless error response to raw data; return False if none can be built."""
-        answer = build_parse_error_response(data, error, source)
-        if answer is None:
+        response = build_parse_error_response(data, error, source)
+        if response is None:
             return False
         counters = self.worker.counters
         counters.add(SL_SENT_REPLIES, 1)
         counters.add(SL_SENT_ERR_REPLIES, 1)
         counters.add(SL_CLASS_REPLIES + error.status // 100, 1)
         self.worker.transaction_layer.send_stateless(
-            answer, parse_error_destination(answer, source), listener
+            response, parse_error_destination(response, source), listener
         )
         return True
 
@@ -253,18 +253,18 @@ class ProxyCore:
         """Handle a request: absorb a retransmission, process ACK or CANCEL, or run the policy."""
         worker = self.worker
         worker.counters.add(RCV_REQUESTS, 1)
-        found = worker.transaction_layer.match_received_message(message, worker.now)
-        if found == MATCH_ABSORBED_BY_TRANSACTION:
+        match = worker.transaction_layer.match_received_message(message, worker.now)
+        if match == MATCH_ABSORBED_BY_TRANSACTION:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
-        elif found == MATCH_STRAY_ACK:
+        elif match == MATCH_STRAY_ACK:
             if not forward_ack_fast(worker, message, source, listener):
                 handle_unmatched_ack(
                     make_request(worker, message, source, listener), self.policy_rewrites_caller_id
                 )
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_request(worker, message, source, listener))
-        elif found == MATCH_NEW_REQUEST and not (
+        elif match == MATCH_NEW_REQUEST and not (
             worker.load_shedder.is_shedding
             and reject_if_overloaded(worker, message, source, listener)
         ):
@@ -274,12 +274,12 @@ class ProxyCore:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
         worker.counters.add(RCV_REPLIES, 1)
-        found = worker.transaction_layer.match_received_message(message, worker.now)
-        if found == MATCH_STRAY_RESPONSE:
+        match = worker.transaction_layer.match_received_message(message, worker.now)
+        if match == MATCH_STRAY_RESPONSE:
             handle_unmatched_response(worker, message, source, listener)
             return
         worker.counters.add(TM_RECEIVED_REPLIES, 1)
-        if found == MATCH_RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
+        if match == MATCH_RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:
@@ -308,8 +308,8 @@ class ProxyCore:
 
 def _undo_topology_hiding_in_cancel(worker: WorkerContext, cancel: Message) -> Message:
     """Return a CANCEL with topology hiding undone."""
-    found = get_topology_filter(worker).restore_request(cancel)
-    return cancel if found is None else found[0]
+    restored = get_topology_filter(worker).restore_request(cancel)
+    return cancel if restored is None else restored[0]
 
 
 def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:

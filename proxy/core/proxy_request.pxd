@@ -20,26 +20,26 @@ cdef list UNAWAITED_API_CALL_NAMES
 cdef bytes REJECTED_NO_REGISTERED_PHONE
 
 cdef class ProxyRequest(ServerRequest):
-    @cython.locals(worker=WorkerContext, called=Uri)
+    @cython.locals(worker=WorkerContext, called_uri=Uri)
     cpdef list lookup(self, object uri=*)
     cdef Uri _parsed_uri(self)
-    @cython.locals(text=bytes, plain=bint)
+    @cython.locals(text=bytes, has_no_user=bint)
     cdef bint _is_for_us(self) except -1
     cdef bint _is_emergency(self) except -1
-    @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, home=bytes, caller=Uri,
+    @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, domain=bytes, caller=Uri,
                    end=Py_ssize_t)
     cdef bint _is_same_tenant_caller(self) except *
     cpdef record_route(self)
-    @cython.locals(lines=HeaderChanges)
+    @cython.locals(changes=HeaderChanges)
     cpdef add_header(self, object name, object value, Target target=*)
     @cython.locals(phrase=bytes)
     cpdef reply(self, int status, object reason=*, object headers=*, object body=*)
     cpdef drop(self)
     cpdef Outcome relay(self, list targets=*, object timeout=*, object silence=*, bint ring_on=*)
-    @cython.locals(calls=DialogObserver)
+    @cython.locals(observer=DialogObserver)
     cdef Dialog _dialog(self)
 
 @cython.locals(target=Target)
 cdef _check_targets(WorkerContext worker, list targets)
-@cython.locals(proxy_request=ProxyRequest, kind=type)
+@cython.locals(proxy_request=ProxyRequest, request_class=type)
 cpdef ProxyRequest make_request(WorkerContext worker, Message message, Address source, int listener)

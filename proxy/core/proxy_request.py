@@ -52,14 +52,14 @@ class ProxyRequest(ServerRequest):
         """Return True if the Request-URI is local; a faster form of the property `is_for_us`."""
         identity = self.worker.identity
         text = self.relay_state.request_uri
-        plain = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
-        if plain and self._uri is None:
+        has_no_user = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
+        if has_no_user and self._uri is None:
             self._uri = identity.get_cached_local_uri(text)
             if self._uri is not None:
                 return True
         uri = self._parsed_uri()
         if identity.is_ours(uri):
-            if plain:
+            if has_no_user:
                 identity.cache_local_uri(uri)
             return True
         return not uri.is_sip and self.is_emergency
@@ -76,10 +76,10 @@ class ProxyRequest(ServerRequest):
 
     def _is_emergency(self) -> bool:
         """Return `is_emergency`; faster in compiled code than the property."""
-        emergency, message = self.worker.emergency_matcher, self.message
-        if not emergency.matches_request(message):
+        matcher, message = self.worker.emergency_matcher, self.message
+        if not matcher.matches_request(message):
             return False
-        if self.in_dialog or emergency.has_emergency_request_uri(message):
+        if self.in_dialog or matcher.has_emergency_request_uri(message):
             return True
         return is_trusted(self.worker, self.source)
 
@@ -121,26 +121,26 @@ class ProxyRequest(ServerRequest):
         Request-URI that have the same host.
         """
         domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
-        home = domains.local_domain_for_host(host)
+        domain = domains.local_domain_for_host(host)
         if self.forwarded_by is not None:
-            return home is not None and home == self.forwarded_by.domain
-        if home is None:
+            return domain is not None and domain == self.forwarded_by.domain
+        if domain is None:
             return False
         data, start, end = (
             self.message.data,
             self.message.from_offsets[2],
             self.message.from_offsets[3],
         )
-        is_alike = slice_bytes(data, end - len(host) - 1, end) == b"@" + host
+        is_same_host = slice_bytes(data, end - len(host) - 1, end) == b"@" + host
         # With another scheme the host is not a local domain, and would not be authenticated.
         if (
-            is_alike
+            is_same_host
             and slice_bytes(data, start, start + 4) == b"sip:"
             and self.worker.identity.serves_domain(host)
         ):
             return True
         caller = claimed_caller_uri(self.message)
-        return caller is not None and is_same_tenant(self.worker, caller, home)
+        return caller is not None and is_same_tenant(self.worker, caller, domain)
 
     @property
     def has_route(self) -> bool:
@@ -160,16 +160,16 @@ class ProxyRequest(ServerRequest):
         """
         worker = self.worker
         uri = None if uri is None else as_bytes(uri)
-        called = self._parsed_uri() if uri is None else parse_uri(uri)
-        found = worker.registrar.lookup_targets(called, self.method, worker.wall)
-        if not found and uri is None and self.is_emergency:
+        called_uri = self._parsed_uri() if uri is None else parse_uri(uri)
+        targets = worker.registrar.lookup_targets(called_uri, self.method, worker.wall)
+        if not targets and uri is None and self.is_emergency:
             for number in worker.emergency_matcher.emergency_number_uris(
                 worker.identity.default_host
             ):
-                found += self.lookup(number)
-        if not found:
+                targets += self.lookup(number)
+        if not targets:
             self.rejected_by = REJECTED_NO_REGISTERED_PHONE
-        return reachable_targets(worker, self, uri or self.relay_state.request_uri, found)
+        return reachable_targets(worker, self, uri or self.relay_state.request_uri, targets)
 
     @property
     def dialog(self) -> Dialog | None:
@@ -178,8 +178,8 @@ class ProxyRequest(ServerRequest):
 
     def _dialog(self) -> Dialog | None:
         """Return the request's dialog; faster in compiled code than the `dialog` property."""
-        calls = self.worker.features.dialog_observer
-        return None if calls is None else calls.find_dialog(self.relay_state)
+        observer = self.worker.features.dialog_observer
+        return None if observer is None else observer.find_dialog(self.relay_state)
 
     def record_route(self) -> None:
         """Add Record-Route, so that in-dialog requests pass this server (§16.6 step 4)."""
@@ -190,9 +190,9 @@ class ProxyRequest(ServerRequest):
         if target is None:
             self.relay_state.header_changes().add(as_bytes(name), as_bytes(value))
             return
-        lines = HeaderChanges(self.message)
-        lines.add(as_bytes(name), as_bytes(value))
-        target.headers += lines.added_lines()
+        changes = HeaderChanges(self.message)
+        changes.add(as_bytes(name), as_bytes(value))
+        target.headers += changes.added_lines()
 
     def reply(
         self,
@@ -275,9 +275,11 @@ def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bo
     because a sender who uses such a URI is never challenged for credentials.
     """
     domains = worker.registrar.rules.domains
-    own = domains.local_domain_for_host(user.host)
-    is_one = own is not None and (not domains.has_per_domain_users or own == tenant_domain)
-    return is_one and worker.identity.is_local_user_uri(user)
+    user_domain = domains.local_domain_for_host(user.host)
+    is_same_domain = user_domain is not None and (
+        not domains.has_per_domain_users or user_domain == tenant_domain
+    )
+    return is_same_domain and worker.identity.is_local_user_uri(user)
 
 
 def make_request(
@@ -287,8 +289,8 @@ def make_request(
 
     The constructor is bypassed, because calling the class costs as much as running most policies.
     """
-    kind: type[ProxyRequest] = worker.request_class
-    proxy_request = kind.__new__(kind)
+    request_class: type[ProxyRequest] = worker.request_class
+    proxy_request = request_class.__new__(request_class)
     proxy_request.init_request(worker, message, source, listener)
     return proxy_request
 

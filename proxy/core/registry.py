@@ -51,16 +51,16 @@ class Features:
 
     def get(self, feature_class: type[FeatureT]) -> FeatureT | None:
         """Return the installed feature of a class; None if the feature is off."""
-        found: FeatureT | None = self._feature_by_class.get(feature_class)
-        return found
+        feature: FeatureT | None = self._feature_by_class.get(feature_class)
+        return feature
 
     def __contains__(self, kind: type) -> bool:
         return kind in self._feature_by_class
 
     def __getitem__(self, feature_class: type[FeatureT]) -> FeatureT:
         """Return the installed feature of a class; raise KeyError if the feature is off."""
-        found: FeatureT = self._feature_by_class[feature_class]
-        return found
+        feature: FeatureT = self._feature_by_class[feature_class]
+        return feature
 
     def __setitem__(self, feature_class: type[FeatureT], feature: FeatureT | None) -> None:
         """Install or replace the feature of a class; None turns it off."""

@@ -112,8 +112,8 @@ def _rejected_by_cdr_value(relay: Relay, branch: Branch) -> bytes:
             if relay.is_media_relay_available or branch.status != 503
             else REJECTED_MEDIA_RELAY_FAILURE
         )
-    for other, name in relay.gateways_tried or ():
-        if other is target:
+    for tried_target, name in relay.gateways_tried or ():
+        if tried_target is target:
             return REJECTED_BY_GATEWAY + name
     return (
         REJECTED_BY_PHONE if target.methods else REJECTED_BY_REMOTE_SERVER + client.address.hostport
@@ -128,8 +128,8 @@ def gateway_cdr_fields(relay: Relay, target: Target) -> CdrFields:
     """
     fields = {}
     if relay.gateways_tried is not None:
-        names = [name for other, name in relay.gateways_tried if other is not target]
-        names += [name for other, name in relay.gateways_tried if other is target]
+        names = [name for tried, name in relay.gateways_tried if tried is not target]
+        names += [name for tried, name in relay.gateways_tried if tried is target]
         fields[b"gateways"] = b" ".join(names)
     try:
         number = b"" if target.methods else parse_uri(target.uri).user

@@ -77,28 +77,29 @@ cdef class Relay:
     cpdef set_request_uri(self, bytes uri)
     cdef consume_single_own_route(self, bytes did, bytes flow_tokens)
     cpdef bytes recipient_nat_address(self, bytes contact)
-    @cython.locals(message=Message, index=int, reach=bytes, contact=bytes)
+    @cython.locals(message=Message, index=int, real_address=bytes, contact=bytes)
     cpdef fix_contact_after_nat_change(self)
     @cython.locals(values=list)
     cpdef list get_remaining_routes(self)
-    @cython.locals(routes=list, joined=bytes)
+    @cython.locals(routes=list, route_text=bytes)
     cpdef long long get_loop_hash(self) except *
     @cython.locals(address=Address, hop=NextHop)
     cpdef Address resolve_target(self, Target target, object dns_result_receiver)
-    @cython.locals(found=Address)
+    @cython.locals(address=Address)
     cpdef Address get_cached_target_address(self, Target target)
     @cython.locals(text=bytes)
     cpdef cache_target_address(self, Target target, Address address)
     cdef bytes _address_cache_key(self, Target target)
-    @cython.locals(routes=list, found=Uri)
+    @cython.locals(routes=list, uri=Uri)
     cpdef Uri next_hop(self, Target target)
-    @cython.locals(identity=ServerIdentity, chosen=int)
+    @cython.locals(identity=ServerIdentity, listener=int)
     cpdef int select_listener(self, Target target, Address address) except -2
     @cython.locals(signer=Signer, target_hash="unsigned long long")
     cpdef bytes make_via_branch(self, Target target, int attempt)
-    @cython.locals(identity=ServerIdentity, changes=HeaderChanges, insert=BytesBuilder,
+    @cython.locals(identity=ServerIdentity, changes=HeaderChanges, new_lines=BytesBuilder,
                    request_uri=bytes,
-                   drop=int, edits=tuple, message=Message, hops=int, routes=list, strict=bint,
+                   drop_count=int, edits=tuple, message=Message, hops=int, routes=list,
+                   is_strict=bint,
                    own_lines=bytes, via=bytes, top_via=bytes, lines=bytes, datagram=bytes,
                    local_hostport=bytes, contact=bytes)
     cpdef bytes build_branch_request(
@@ -119,9 +120,9 @@ cdef class Relay:
     cdef bint _must_replace_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
     cdef restore_caller_contact(self)
-    @cython.locals(signer=Signer, call_id=bytes, reach=bytes, contact=bytes, tokens=bytes)
+    @cython.locals(signer=Signer, call_id=bytes, real_address=bytes, contact=bytes, tokens=bytes)
     cdef bytes _build_route_params(self, Target target)
-    @cython.locals(message=Message, names=list)
+    @cython.locals(message=Message, name_addrs=list)
     cpdef rewrite_in_dialog_from_to(self)
     cdef _add_record_route_entry(
         self, BytesBuilder header_buffer, bytes route_prefix, bytes r2_param, bytes tokens,

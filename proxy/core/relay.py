@@ -155,9 +155,9 @@ class Relay:
         It is taken from the flow token in this server's Route entry. The result is empty if there
         is none.
         """
-        side = CALLEE_FLOW_TOKEN_PARAM if self.from_caller else CALLER_FLOW_TOKEN_PARAM
+        token_param = CALLEE_FLOW_TOKEN_PARAM if self.from_caller else CALLER_FLOW_TOKEN_PARAM
         return flow_token_address(
-            self.worker.signer, self.flow_tokens, side, self.message.call_id, contact
+            self.worker.signer, self.flow_tokens, token_param, self.message.call_id, contact
         )
 
     def fix_contact_after_nat_change(self) -> None:
@@ -168,19 +168,21 @@ class Relay:
         index = message.first_header_index(CONTACT)
         if index < 0 or message.method not in TARGET_REFRESH_METHODS:
             return
-        reach = caller_real_address(message, self.source)
-        if not reach or (
+        real_address = caller_real_address(message, self.source)
+        if not real_address or (
             self.pending_header_changes is not None
             and self.pending_header_changes.changed_value(CONTACT)
         ):
             return
         contact = contact_uri(message.value(index))
-        side = CALLER_FLOW_TOKEN_PARAM if self.from_caller else CALLEE_FLOW_TOKEN_PARAM
+        token_param = CALLER_FLOW_TOKEN_PARAM if self.from_caller else CALLEE_FLOW_TOKEN_PARAM
         if (
-            flow_token_address(self.worker.signer, self.flow_tokens, side, message.call_id, contact)
-            != reach
+            flow_token_address(
+                self.worker.signer, self.flow_tokens, token_param, message.call_id, contact
+            )
+            != real_address
         ):
-            self.header_changes().set_line_value(index, contact_with_address(contact, reach))
+            self.header_changes().set_line_value(index, contact_with_address(contact, real_address))
 
     def get_remaining_routes(self) -> list[bytes]:
         """Return the Route values that remain after our own are removed."""
@@ -197,8 +199,10 @@ class Relay:
         """Return the loop detection hash used in every branch of this request (RFC 5393 §4.2)."""
         if self.loop_hash < 0:
             routes = self.get_remaining_routes()
-            joined = b",".join(routes) if routes else b""
-            self.loop_hash = self.worker.signer.loop_hash(self.message, self.request_uri, joined)
+            route_text = b",".join(routes) if routes else b""
+            self.loop_hash = self.worker.signer.loop_hash(
+                self.message, self.request_uri, route_text
+            )
         return self.loop_hash
 
     def unsupported_options(self) -> bytes:
@@ -233,14 +237,14 @@ class Relay:
         """Return a target's address from the cache of IP literals (the fast path), or None."""
         if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.get_remaining_routes()) > 0:
             return None
-        found = self.worker.address_cache.get(
+        address = self.worker.address_cache.get(
             target.received if target.received else self._address_cache_key(target)
         )
-        if found is None and target.received:
-            found = address_from_uri_target(target.received)
-            if found is not None:
-                self.cache_target_address(target, found)
-        return found
+        if address is None and target.received:
+            address = address_from_uri_target(target.received)
+            if address is not None:
+                self.cache_target_address(target, address)
+        return address
 
     def cache_target_address(self, target: Target, address: Address) -> None:
         """Cache a target's address for `get_cached_target_address`; a full cache is cleared
@@ -291,13 +295,13 @@ class Relay:
             return parse_uri(parse_name_addr(split_commas(target.path)[0]).uri)
         routes = self.get_remaining_routes()
         if routes:
-            found = parse_uri(parse_name_addr(routes[0]).uri)
+            uri = parse_uri(parse_name_addr(routes[0]).uri)
         elif target.received:
             return parse_uri(b"sip:" + target.received)
         else:
-            found = parse_uri(target.uri)
+            uri = parse_uri(target.uri)
         return with_default_transport(
-            found, self.worker.identity.outbound_transport(self.outgoing_listener)
+            uri, self.worker.identity.outbound_transport(self.outgoing_listener)
         )
 
     def select_listener(self, target: Target, address: Address) -> int:
@@ -308,10 +312,10 @@ class Relay:
         an IP route to `address` is used.
         """
         identity = self.worker.identity
-        chosen = self.outgoing_listener
+        listener = self.outgoing_listener
         if target.socket:
-            chosen = identity.listener_by_socket.get(target.socket, chosen)
-        return identity.select_listener(address, chosen, self.listener)
+            listener = identity.listener_by_socket.get(target.socket, listener)
+        return identity.select_listener(address, listener, self.listener)
 
     def make_via_branch(self, target: Target, attempt: int) -> bytes:
         """Return the Via branch parameter for forwarding the request to `target`.
@@ -345,34 +349,34 @@ class Relay:
         if target.removed_headers is not None:
             changes = self.header_changes() if changes is None else changes
             changes = changes.copy_without(target.removed_headers)
-        insert = _request_buffer
-        insert.reset()
+        new_lines = _request_buffer
+        new_lines.reset()
         if changes is not None:
-            insert.add(changes.added_lines())
+            new_lines.add(changes.added_lines())
         if own_lines:
-            insert.add(own_lines)
+            new_lines.add(own_lines)
         if self.record_route:
-            self._add_record_routes(insert, listener, target)
+            self._add_record_routes(new_lines, listener, target)
         if self.path_flow_tokens:
-            self.add_path(insert, listener, target)
-        request_uri, drop = target.uri, self.own_route_count
+            self.add_path(new_lines, listener, target)
+        request_uri, drop_count = target.uri, self.own_route_count
         edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.line_edits
         if target.path:
-            insert.add(b"Route: " + target.path + b"\r\n")
+            new_lines.add(b"Route: " + target.path + b"\r\n")
         elif len(self.get_remaining_routes()) > 0 or self.drops_last_route_value:
             routes = self.get_remaining_routes()
-            strict = len(routes) > 0 and not _is_loose_route(routes[0])
-            if strict or self.drops_last_route_value:
-                request_uri = _add_route_header(insert, routes, request_uri, strict)
-                drop = len(message.values(ROUTE))
+            is_strict = len(routes) > 0 and not _is_loose_route(routes[0])
+            if is_strict or self.drops_last_route_value:
+                request_uri = _add_route_header(new_lines, routes, request_uri, is_strict)
+                drop_count = len(message.values(ROUTE))
         if max_breadth and (
             max_breadth < DEFAULT_MAX_BREADTH or self.is_invite or message.has(MAX_BREADTH)
         ):
-            edits = self._set_max_breadth(edits, insert, max_breadth)
+            edits = self._set_max_breadth(edits, new_lines, max_breadth)
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
         if self.source.flow:
             branch += b";i=" + format_connection_id(self.source)
-        via, top_via, lines = identity.via_prefixes[listener], self.top_via, insert.to_bytes()
+        via, top_via, lines = identity.via_prefixes[listener], self.top_via, new_lines.to_bytes()
         if target.our_name:
             via = identity.via_prefix(listener, target.our_name)
             if self._must_replace_contact(target):
@@ -381,12 +385,12 @@ class Relay:
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
         if not edits:
             datagram = fast_forwarded_request(
-                message, request_uri, via, top_via, hops, drop, lines, branch
+                message, request_uri, via, top_via, hops, drop_count, lines, branch
             )
             if datagram is not None:
                 return datagram
         return build_forwarded_request(
-            message, request_uri, via, top_via, hops, drop, lines, edits, branch
+            message, request_uri, via, top_via, hops, drop_count, lines, edits, branch
         )
 
     def _set_max_breadth(
@@ -424,12 +428,14 @@ class Relay:
         tokens = self._build_route_params(target)
         header_buffer.add(b"Record-Route: ")
         identity = self.worker.identity
-        called = self._local_host_name_for_sender() if identity.advertised_name_by_hostport else b""
+        host_name = (
+            self._local_host_name_for_sender() if identity.advertised_name_by_hostport else b""
+        )
         route = identity.record_route_prefix(listener, target.our_name)
-        if listener != self.listener or target.our_name != called:
+        if listener != self.listener or target.our_name != host_name:
             self._add_record_route_entry(header_buffer, route, b";r2=on", tokens, cookie)
             header_buffer.add(b", ")
-            route = identity.record_route_prefix(self.listener, called)
+            route = identity.record_route_prefix(self.listener, host_name)
             self._add_record_route_entry(header_buffer, route, b";r2=on", b"", cookie)
         else:
             self._add_record_route_entry(header_buffer, route, b"", tokens, cookie)
@@ -477,10 +483,10 @@ class Relay:
             return False
         if not message.to_tag:
             return self.record_route
-        known = decode_from_to_token(
+        stored_contact = decode_from_to_token(
             self.worker.signer, message.call_id, self.flow_tokens, CALLER_CONTACT_TOKEN_PARAM
         )
-        return self.from_caller and known == [contact_uri(contact)]
+        return self.from_caller and stored_contact == [contact_uri(contact)]
 
     def restore_caller_contact(self) -> None:
         """Put the caller's real Contact back into the Request-URI of an in-dialog request.
@@ -509,11 +515,11 @@ class Relay:
                 self.cached_caller_route_params = encode_from_to_token(
                     signer, call_id, self._original_and_new_from_to()
                 )
-            reach = caller_real_address(self.message, self.source)
-            if reach:
+            real_address = caller_real_address(self.message, self.source)
+            if real_address:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
                 self.cached_caller_route_params += flow_token(
-                    signer, CALLER_FLOW_TOKEN_PARAM, call_id, contact, reach
+                    signer, CALLER_FLOW_TOKEN_PARAM, call_id, contact, real_address
                 )
         tokens = self.cached_caller_route_params
         if self.extra_route_params:
@@ -531,35 +537,35 @@ class Relay:
         """Return the From and To values before and after the policy changed them, as [old From, new
         From, old To, new To]. A header that was not changed has two empty values.
         """
-        found = [b"", b"", b"", b""]
+        values = [b"", b"", b"", b""]
         for offset, header in ((0, FROM), (2, TO)):
             if header in self.headers_before_rewrite and self.pending_header_changes is not None:
-                found[offset] = (
+                values[offset] = (
                     b"<" + parse_name_addr(self.headers_before_rewrite[header]).uri + b">"
                 )
                 name_addr = parse_name_addr(self.pending_header_changes.changed_value(header))
-                found[offset + 1] = name_addr.raw[
+                values[offset + 1] = name_addr.raw[
                     : len(name_addr.raw) - len(name_addr.params) - bool(name_addr.params)
                 ]
-        return found
+        return values
 
     def rewrite_in_dialog_from_to(self) -> None:
         """Rewrite an in-dialog request's From and To to the values that its receiver knows."""
         if not contains_text(self.flow_tokens, FROM_TO_TOKEN_PARAM):
             return
         message = self.message
-        names = decode_from_to_token(self.worker.signer, message.call_id, self.flow_tokens)
-        if len(names) != 4:
+        name_addrs = decode_from_to_token(self.worker.signer, message.call_id, self.flow_tokens)
+        if len(name_addrs) != 4:
             return
-        caller, shown_caller, callee, shown_callee = names
+        caller, new_caller, callee, new_callee = name_addrs
         if self.from_caller:
-            headers = ((FROM, message.from_addr, shown_caller), (TO, message.to_addr, shown_callee))
+            headers = ((FROM, message.from_addr, new_caller), (TO, message.to_addr, new_callee))
         else:
             headers = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
-        for header, address, name in headers:
-            if name:
+        for header, address, new_value in headers:
+            if new_value:
                 self.rewrite_dialog_header(
-                    header, name + (b";" + address.params if address.params else b"")
+                    header, new_value + (b";" + address.params if address.params else b"")
                 )
 
     def anonymize_from(self) -> None:

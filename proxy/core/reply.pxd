@@ -17,7 +17,7 @@ cdef class Reply:
     cpdef add_header(self, object name, object value)
     cpdef int remove_header(self, object name) except -1
     cpdef replace_header(self, object name, object value)
-    @cython.locals(needed=list)
+    @cython.locals(required=list)
     cpdef drop(self)
 
 @cython.final
@@ -30,5 +30,5 @@ cdef class ReplyRewriter:
     cpdef bytes rewrite_response(
         self, Message message, Target target, bytes added_lines, tuple edits
     )
-    @cython.locals(message=Message, originals=dict, to=bytes)
+    @cython.locals(message=Message, originals=dict, to_value=bytes)
     cpdef _undo_request_header_changes(self, Reply reply)

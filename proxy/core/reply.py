@@ -69,8 +69,8 @@ class Reply:
         """
         if self.message.status >= 200:
             raise ValueError("only a provisional response can be dropped")
-        needed = [option.lower() for option in self.message.values(REQUIRE)]
-        self.dropped = b"100rel" not in needed
+        required = [option.lower() for option in self.message.values(REQUIRE)]
+        self.dropped = b"100rel" not in required
 
 
 OnReplyHook = Callable[[Reply], bool]  # calls the policy's on_reply; False if it raised
@@ -128,7 +128,7 @@ class ReplyRewriter:
         if FROM in originals:
             reply.changes.set_line_value(message.first_header_index(FROM), originals[FROM])
         if TO in originals:
-            to = originals[TO]
-            if message.to_tag and not parse_name_addr(to).tag:
-                to += b";tag=" + message.to_tag
-            reply.changes.set_line_value(message.first_header_index(TO), to)
+            to_value = originals[TO]
+            if message.to_tag and not parse_name_addr(to_value).tag:
+                to_value += b";tag=" + message.to_tag
+            reply.changes.set_line_value(message.first_header_index(TO), to_value)

@@ -68,7 +68,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef bint _passes_forwarding_checks(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
-    @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, fork=Fork)
+    @cython.locals(worker=WorkerContext, relay=Relay, observer=DialogObserver, fork=Fork)
     cpdef bint create_fork(self) except *
     @cython.locals(port=int)
     cpdef bint _hand_over_to_call_id_owner(self) except *
@@ -85,12 +85,12 @@ cdef class ServerRequest(PolicyRunner):
     cdef bint _passes_dialog_tracking_check(self, DialogObserver dialog_observer) except *
     @cython.locals(fork=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
-    @cython.locals(message=Message, feature=Feature, calls=DialogObserver)
+    @cython.locals(message=Message, feature=Feature, observer=DialogObserver)
     cpdef run(self, object policy)
     cpdef bint is_valid_await_target(self, Pending pending) except *
     cdef bint prepare_to_suspend(self) except *
     cdef on_bad_message(self, object error)
-    @cython.locals(calls=DialogObserver)
+    @cython.locals(observer=DialogObserver)
     cpdef _reply_with_error(self, int status, str reason, bytes headers=*)
     cpdef on_policy_error(self, object error)
     cpdef dict log_context(self)
@@ -100,11 +100,11 @@ cdef class ServerRequest(PolicyRunner):
     )
     @cython.locals(outcome=Outcome)
     cpdef Outcome ensure_relay_outcome(self)
-    @cython.locals(fork=Fork, relay=Relay, calls=DialogObserver, branch=Branch)
+    @cython.locals(fork=Fork, relay=Relay, observer=DialogObserver, branch=Branch)
     cdef bint _reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)
     cpdef ReplyRewriter _reply_rewriter(self)
-    @cython.locals(fork=Fork, calls=DialogObserver)
+    @cython.locals(fork=Fork, observer=DialogObserver)
     cpdef on_policy_returned(self)
     @cython.locals(feature=Feature)
     cpdef on_all_branches_failed(self, Fork fork, double now)

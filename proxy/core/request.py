@@ -136,9 +136,9 @@ class ServerRequest(PolicyRunner):
         self.policy = policy
         message = self.message
         if self.relay_state.is_invite and not self.in_dialog:
-            calls = self.worker.features.dialog_observer
-            if calls is not None:
-                calls.on_initial_invite(self)
+            observer = self.worker.features.dialog_observer
+            if observer is not None:
+                observer.on_initial_invite(self)
         if (
             message.has(ROUTE)
             or self.in_dialog
@@ -200,11 +200,11 @@ class ServerRequest(PolicyRunner):
             else REJECTED_BAD_REQUEST
         )
         self.send_response(status, reason.encode() or reason_phrase(status), headers, b"")
-        calls = self.worker.features.dialog_observer
+        observer = self.worker.features.dialog_observer
         if self.fork is not None:
             self._end_fork(self.fork, status)
-        elif calls is not None:
-            calls.on_invite_rejected(self.relay_state, status)
+        elif observer is not None:
+            observer.on_invite_rejected(self.relay_state, status)
 
     def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy and reply 500."""
@@ -259,10 +259,10 @@ class ServerRequest(PolicyRunner):
 
         Return True if the request was restored, and False if it needed no restoring.
         """
-        found = get_topology_filter(self.worker).restore_request(self.message)
-        if found is None:
+        restored = get_topology_filter(self.worker).restore_request(self.message)
+        if restored is None:
             return False
-        self.message, hidden = found
+        self.message, hiding_state = restored
         relay = self.relay_state
         # A transfer's INVITE already has its Via and dialog record.
         previous_state = (
@@ -272,8 +272,8 @@ class ServerRequest(PolicyRunner):
             relay.did,
             relay.dialog,
         )
-        if hidden is None:
-            hidden = relay.topology_hiding
+        if hiding_state is None:
+            hiding_state = relay.topology_hiding
         relay.init_relay(self.worker, self.message, self.source, self.listener)
         (
             relay.top_via,
@@ -282,7 +282,7 @@ class ServerRequest(PolicyRunner):
             relay.did,
             relay.dialog,
         ) = previous_state
-        relay.topology_hiding = hidden
+        relay.topology_hiding = hiding_state
         return True
 
     def passes_loop_checks(self) -> bool:
@@ -302,8 +302,8 @@ class ServerRequest(PolicyRunner):
         elif has_looped(self.relay_state, self.source):
             self.worker.counters.add(LOOPS_DETECTED, 1)
             self.reject(482)
-        elif message.has(PROXY_REQUIRE) and (unknown := self.relay_state.unsupported_options()):
-            self.reject(420, b"Unsupported: " + unknown + b"\r\n")
+        elif message.has(PROXY_REQUIRE) and (unsupported := self.relay_state.unsupported_options()):
+            self.reject(420, b"Unsupported: " + unsupported + b"\r\n")
         elif message.header_count > MAX_RELAYED_HEADER_LINES:
             self.reject(513)
         else:
@@ -426,11 +426,11 @@ class ServerRequest(PolicyRunner):
     def create_fork(self) -> bool:
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, relay = self.worker, self.relay_state
-        calls = worker.features.dialog_observer
+        observer = worker.features.dialog_observer
         if (
-            calls is not None
+            observer is not None
             and not self.is_from_peer_node
-            and not self._passes_dialog_tracking_check(calls)
+            and not self._passes_dialog_tracking_check(observer)
         ):
             return False
         if self.has_own_route and relay.dialog is None:
@@ -440,7 +440,7 @@ class ServerRequest(PolicyRunner):
         fork.init_fork(self, worker, relay, self.server_transaction)
         # only the responses to INVITE, UPDATE and BYE change a dialog
         if relay.dialog is not None and (relay.is_invite or self.method in ("BYE", "UPDATE")):
-            fork.dialog_observer = calls
+            fork.dialog_observer = observer
         return True
 
     def _reuse_fork(self) -> bool:
@@ -450,7 +450,7 @@ class ServerRequest(PolicyRunner):
         The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
         forwarded.
         """
-        fork, relay, calls = self.fork, self.relay_state, self.worker.features.dialog_observer
+        fork, relay, observer = self.fork, self.relay_state, self.worker.features.dialog_observer
         assert fork is not None
         if not fork.open_branch_count:  # otherwise this relay joins the running one
             self.branch_count_before_last_relay = len(fork.branches)
@@ -458,12 +458,12 @@ class ServerRequest(PolicyRunner):
             for branch in fork.branches:
                 if 300 <= branch.status < 400:
                     suppress_challenge(branch)
-        if calls is None or not relay.is_invite or self.is_from_peer_node or self.in_dialog:
+        if observer is None or not relay.is_invite or self.is_from_peer_node or self.in_dialog:
             return True
-        if not self._passes_dialog_tracking_check(calls):
+        if not self._passes_dialog_tracking_check(observer):
             return False
         if relay.dialog is not None:
-            fork.dialog_observer = calls
+            fork.dialog_observer = observer
         return True
 
     def _passes_dialog_tracking_check(self, dialog_observer: DialogObserver) -> bool:
@@ -480,8 +480,8 @@ class ServerRequest(PolicyRunner):
         """Return the rewriter for this request's responses, or None if none is needed."""
         worker, relay = self.worker, self.relay_state
         if worker.on_reply is None:
-            changes = relay.headers_before_rewrite or relay.strips_path_from_response
-            return ReplyRewriter(relay, worker.identity, None) if changes else None
+            has_changes = relay.headers_before_rewrite or relay.strips_path_from_response
+            return ReplyRewriter(relay, worker.identity, None) if has_changes else None
         return ReplyRewriter(relay, worker.identity, self._call_on_reply)
 
     def _call_on_reply(self, reply: Reply) -> bool:
@@ -530,9 +530,9 @@ class ServerRequest(PolicyRunner):
             elif not self.final_status and not self.dropped and not self.is_response_deferred:
                 self.worker.log.warning("policy gave no answer", method=self.method)
                 self.reject(500)
-            calls = self.worker.features.dialog_observer
-            if calls is not None:
-                calls.on_invite_rejected(self.relay_state, self.final_status)
+            observer = self.worker.features.dialog_observer
+            if observer is not None:
+                observer.on_invite_rejected(self.relay_state, self.final_status)
         elif self.final_status:
             self._end_fork(fork, self.final_status)
         elif self.dropped:
@@ -565,12 +565,14 @@ class ServerRequest(PolicyRunner):
             if feature.on_fork_failed(self, fork, now):
                 return
         outcome = self.outcome
-        waited_for = outcome is not None and self.awaited_operation is outcome
+        is_awaited = outcome is not None and self.awaited_operation is outcome
         if outcome is not None:
-            tried = self.branch_count_before_last_relay
-            outcome.response = fork.best_failed_branch(tried).response if fork.branches else None
-            outcome.end(fork.best_failure_status(tried) if fork.branches else 500)
-        if not waited_for and self.coroutine is None:
+            earlier_branches = self.branch_count_before_last_relay
+            outcome.response = (
+                fork.best_failed_branch(earlier_branches).response if fork.branches else None
+            )
+            outcome.end(fork.best_failure_status(earlier_branches) if fork.branches else 500)
+        if not is_awaited and self.coroutine is None:
             self._forward_best_failure(fork)
 
     def _forward_best_failure(self, fork: Fork) -> None:

@@ -26,7 +26,7 @@ cdef class ResponseContext(BranchOwner):
     cpdef record_callee_address(
         self, Message message, Branch branch, Transaction client_transaction
     )
-    @cython.locals(datagram=bytes, sent=bint)
+    @cython.locals(datagram=bytes, is_sent=bint)
     cpdef _forward_response(self, int status, Message message, Branch branch, double now)
     @cython.locals(message=Message, datagram=bytes)
     cpdef _send_best_failure_response(self, Branch best_branch, double now)
@@ -34,7 +34,7 @@ cdef class ResponseContext(BranchOwner):
     cpdef free_failure_responses(self)
     @cython.locals(branches=list, branch=Branch)
     cpdef Branch best_failed_branch(self, int first_index=*)
-    @cython.locals(chosen=Branch)
+    @cython.locals(best=Branch)
     cpdef int best_failure_status(self, int first_index=*) except -1
     cpdef int _upstream_status_for_failure(self, int status) except -1
     @cython.locals(relay=Relay)

@@ -87,8 +87,8 @@ class ResponseContext(BranchOwner):
             datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
-        sent = self.server_transaction.send_response(status, datagram, now)
-        if not sent and 200 <= status < 300:
+        is_sent = self.server_transaction.send_response(status, datagram, now)
+        if not is_sent and 200 <= status < 300:
             # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response
             self.worker.transaction_layer.send_stateless(
                 datagram, self.server_transaction.address, self.server_transaction.listener
@@ -111,9 +111,9 @@ class ResponseContext(BranchOwner):
             # a downstream 503 must not be forwarded (§16.7 step 6)
             self._send_generated_failure(self._upstream_status_for_failure(best_branch.status), now)
             return
-        counted = self.branches[self.ignored_failure_count :]
-        others = [one.response for one in counted if one.response is not None]
-        challenges = merge_challenge_headers(message, others) if len(others) > 1 else b""
+        branches = self.branches[self.ignored_failure_count :]
+        responses = [branch.response for branch in branches if branch.response is not None]
+        challenges = merge_challenge_headers(message, responses) if len(responses) > 1 else b""
         if not challenges:
             self._forward_response(message.status, message, best_branch, now)
             return
@@ -156,17 +156,17 @@ class ResponseContext(BranchOwner):
             for branch in branches:
                 if branch.status == 487:
                     return branch
-        return branches[best_response_index([one.status for one in branches])]
+        return branches[best_response_index([candidate.status for candidate in branches])]
 
     def best_failure_status(self, first_index: int = 0) -> int:
         """Return the status code of the best failure response, which would go upstream.
 
         Only the branches from index `first_index` on are considered, if there are any.
         """
-        chosen = self.best_failed_branch(first_index)
-        if chosen.response is None or chosen.status == 503:
-            return self._upstream_status_for_failure(chosen.status)
-        return chosen.status
+        best = self.best_failed_branch(first_index)
+        if best.response is None or best.status == 503:
+            return self._upstream_status_for_failure(best.status)
+        return best.status
 
     def _upstream_status_for_failure(self, status: int) -> int:
         """Return the status code to send to the caller for a failure without a usable response,

@@ -10,12 +10,12 @@ cdef extern from "Python.h":
     int PyIter_Send(object, object, PyObject **) except -1
     void Py_XDECREF(PyObject *)
 
-cdef inline object _advance(object coroutine, object ended):
-    """Run a coroutine to its next await; return the awaited object, or `ended` if it returns."""
-    cdef PyObject *given = NULL
-    cdef int awaits = PyIter_Send(coroutine, None, &given)
-    cdef object result = <object>given if awaits else ended
-    Py_XDECREF(given)
+cdef inline object _advance(object coroutine, object sentinel):
+    """Run a coroutine to its next await; return the awaited object, or `sentinel` if it returns."""
+    cdef PyObject *yielded = NULL
+    cdef int is_suspended = PyIter_Send(coroutine, None, &yielded)
+    cdef object result = <object>yielded if is_suspended else sentinel
+    Py_XDECREF(yielded)
     return result
 
 cdef int POLICY_ERRORS, MAX_POLICY_OPERATIONS_PER_REQUEST

@@ -24,12 +24,12 @@ StrOrBytes = str | bytes  # policies may pass names and values as either
 
 if not cython.compiled:
 
-    def _advance(coroutine: Coroutine[Any, Any, Any], ended: Any) -> Any:
-        """Run a coroutine to its next await; return the awaited object, or `ended` if it
+    def _advance(coroutine: Coroutine[Any, Any, Any], sentinel: Any) -> Any:
+        """Run a coroutine to its next await; return the awaited object, or `sentinel` if it
         returns.
         """
         # next() with a default and not send(): a StopIteration would cost more than the policy
-        return next(coroutine.__await__(), ended)
+        return next(coroutine.__await__(), sentinel)
 
 
 class Sleep(Pending):
@@ -196,14 +196,14 @@ class PolicyRunner(ForkOwner):
         """Count a policy error and log it, with a traceback the first time."""
         worker = self.worker
         worker.counters.add(POLICY_ERRORS, 1)
-        times, trace = worker.policy_errors.record_error(error)
-        if should_log_nth_error(times):
+        count, trace = worker.policy_errors.record_error(error)
+        if should_log_nth_error(count):
             worker.log.error(
                 "policy failed",
                 at=policy_error_location(error),
                 error=repr(error),
                 **self.log_context(),
-                times=times,
+                times=count,
                 trace=trace,
             )
 

@@ -20,34 +20,38 @@ cdef int CONTACT, DROP_REPLIES, DROP_REQUESTS, FWD_REPLIES, FWD_REQUESTS, MAX_BR
 cdef int LOCAL_TO_TAG_BYTES, RECORD_ROUTE, ROUTE, SL_RECEIVED_ACKS, STATELESS_REQUESTS
 cdef int STATELESS_RESPONSES, VIA
 
-@cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, out_listener=int,
-               vias=list, received=bytes)
+@cython.locals(
+    observer=DialogObserver, top_via=Via, next_via=Via, address=Address, out_listener=int,
+    vias=list, received=bytes,
+)
 cpdef handle_unmatched_response(WorkerContext worker, Message message, Address source, int listener)
-@cython.locals(calls=DialogObserver)
+@cython.locals(observer=DialogObserver)
 cpdef _forward_stateless_response(WorkerContext worker, Address address, int out_listener,
     Address source, int listener,
                 Message message)
-@cython.locals(calls=DialogObserver)
+@cython.locals(observer=DialogObserver)
 cpdef _forward_ack(ProxyRequest request, bint rewrites_caller)
 @cython.locals(status=int)
 cdef bint _has_forwardable_status(Message response) except *
 @cython.locals(upstream=Message)
 cdef bint _is_from_abandoned_branch(WorkerContext worker, Message response) except *
-@cython.locals(contact=bytes, reached=bytes, route=bytes)
+@cython.locals(contact=bytes, real_address=bytes, route=bytes)
 cdef tuple _callee_nat_header_edits(
     WorkerContext worker, Message response, Address source, int listener
 )
-@cython.locals(relay=Relay, calls=DialogObserver, target=Target, address=Address, out_listener=int,
-               branch=bytes)
+@cython.locals(
+    relay=Relay, observer=DialogObserver, target=Target, address=Address, out_listener=int,
+    branch=bytes,
+)
 cpdef bint forward_ack_fast(
     WorkerContext worker, Message ack, Address source, int listener
 ) except -1
 @cython.locals(worker=WorkerContext, tag=bytes)
 cpdef handle_unmatched_ack(ProxyRequest request, bint rewrites_caller)
-@cython.locals(calls=DialogObserver, targets=list, target=Target, breadth=int)
+@cython.locals(observer=DialogObserver, targets=list, target=Target, breadth=int)
 cpdef bint forward_stateless_request(ProxyRequest request, bint rewrites_caller) except *
 cpdef list _stateless_targets(ProxyRequest request)
-@cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, where=bytes)
+@cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, phone_uri=bytes)
 cpdef bint _is_from_registered_host(ProxyRequest request) except *
 @cython.locals(address=Address)
 cpdef _send_to_target(ProxyRequest request, Target target, int max_breadth, int challenge_count)

@@ -75,34 +75,36 @@ def handle_unmatched_response(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> None:
     """Forward a response without a transaction (§16.7) if its Via branch is ours (R4)."""
-    calls, received = worker.features.dialog_observer, message.data
+    observer, received = worker.features.dialog_observer, message.data
     pings = worker.nat_ping_scheduler if message.via_count == 1 else None
     if pings is not None and pings.on_response(message.branch, worker.wall_ms):
         return
-    is_hidden = message.via_count == 1
-    if is_hidden:
+    is_topology_hidden = message.via_count == 1
+    if is_topology_hidden:
         message = get_topology_filter(worker).restore_response(message)
     vias = message.values(VIA)
-    top = message.via
+    top_via = message.via
     if (
         len(vias) > 1
         and _has_forwardable_status(message)
-        and worker.identity.is_listening_address(top.host, top.port)
+        and worker.identity.is_listening_address(top_via.host, top_via.port)
     ):
-        below = parse_via(vias[1])
-        address, origin = response_destination(top, below)
-        if calls is not None:
-            message = calls.undo_changes_in_response(message)
+        next_via = parse_via(vias[1])
+        address, origin = response_destination(top_via, next_via)
+        if observer is not None:
+            message = observer.undo_changes_in_response(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
-            is_usable = message.cseq_method == "INVITE" and (message.status >= 300 or not is_hidden)
+            is_usable = message.cseq_method == "INVITE" and (
+                message.status >= 300 or not is_topology_hidden
+            )
             if (
                 is_usable or message.cseq_method == "CANCEL"
-            ) and calls.may_have_unreplicated_calls():
-                message = _restore_cseq_from_via_branch(worker, message, below.branch, origin)
+            ) and observer.may_have_unreplicated_calls():
+                message = _restore_cseq_from_via_branch(worker, message, next_via.branch, origin)
         if address is not None and worker.signer.verify_via_branch(
-            message.branch, below.branch, origin, message
+            message.branch, next_via.branch, origin, message
         ):
-            if calls is not None and calls.take_over_call_in_setup(
+            if observer is not None and observer.take_over_call_in_setup(
                 message, received, source, listener
             ):
                 return
@@ -114,7 +116,7 @@ def handle_unmatched_response(
                 if not _is_delayed_by_feature(worker, message, resume, address):
                     resume(message)
                 return
-    elif len(vias) == 1 and calls is not None and calls.on_unmatched_response(message):
+    elif len(vias) == 1 and observer is not None and observer.on_unmatched_response(message):
         return
     worker.counters.add(DROP_REPLIES, 1)
 
@@ -146,13 +148,13 @@ def _forward_stateless_response(
     message: Message,
 ) -> None:
     """Update the dialog and send a verified response upstream statelessly."""
-    calls = worker.features.dialog_observer
-    if calls is not None:
-        calls.on_stateless_response(message, source, listener)
+    observer = worker.features.dialog_observer
+    if observer is not None:
+        observer.on_stateless_response(message, source, listener)
         get_topology_filter(worker).on_stateless_response(message)
         if (
             200 <= message.status < 300
-            and calls.may_have_unreplicated_calls()
+            and observer.may_have_unreplicated_calls()
             and is_trusted(worker, source)
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
@@ -167,22 +169,26 @@ def _forward_stateless_response(
 
 
 def _with_callee_contact_token(
-    worker: WorkerContext, answer: Message, source: Address, listener: int
+    worker: WorkerContext, response: Message, source: Address, listener: int
 ) -> Message:
-    """Return the 2xx `answer` with a signed token added to this server's Record-Route entry.
+    """Return the 2xx `response` with a signed token added to this server's Record-Route entry.
 
     The token vouches for the gateway's Contact, so that toll fraud protection admits the caller's
     re-INVITEs to that Contact. It is needed if no reachable node has stored the Contact in a dialog
     record.
     """
-    data, contact = answer.data, remote_target(answer)
-    ours = data.find(worker.identity.record_route_prefixes[listener], 0, answer.body_start)
-    offset = -1 if ours < 0 else data.find(b";k=", ours, data.find(b">", ours))
-    if offset < 0 or not contact or answer.cseq_method != "INVITE":
-        return answer
+    data, contact = response.data, remote_target(response)
+    own_route_at = data.find(
+        worker.identity.record_route_prefixes[listener], 0, response.body_start
+    )
+    offset = (
+        -1 if own_route_at < 0 else data.find(b";k=", own_route_at, data.find(b">", own_route_at))
+    )
+    if offset < 0 or not contact or response.cseq_method != "INVITE":
+        return response
     return parse(
         data[:offset]
-        + callee_contact_token(worker.signer, answer, contact, source.host)
+        + callee_contact_token(worker.signer, response, contact, source.host)
         + data[offset:]
     )
 
@@ -214,15 +220,17 @@ def _callee_nat_header_edits(
     if response.status >= 300 or response.cseq_method not in ("INVITE", "UPDATE"):
         return ()
     contact = remote_target(response)
-    reached = real_address_for_contact(contact, b"", source)
-    if not reached or not contact:
+    real_address = real_address_for_contact(contact, b"", source)
+    if not real_address or not contact:
         return ()
     if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
         if worker.features.dialog_observer is not None:
             return ()
-        return ((response.first_header_index(CONTACT), contact_with_address(contact, reached)),)
+        return (
+            (response.first_header_index(CONTACT), contact_with_address(contact, real_address)),
+        )
     route = worker.identity.record_route_prefixes[listener]
-    return callee_token_edits(worker.signer, route, response, contact, reached)
+    return callee_token_edits(worker.signer, route, response, contact, real_address)
 
 
 # -- requests -------------------------------------------------------------------------------------
@@ -242,21 +250,21 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     # may be for a locally generated response
     if not ack.to_tag or len(ack.to_tag) == LOCAL_TO_TAG_BYTES:
         return False
-    hidden = None
+    hiding_state = None
     if not ack.has(ROUTE):
-        found = get_topology_filter(worker).restore_request(ack)
-        if found is None:
+        restored = get_topology_filter(worker).restore_request(ack)
+        if restored is None:
             return False
-        ack, hidden = found
+        ack, hiding_state = restored
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, ack, source, listener)
-    relay.topology_hiding = hidden
+    relay.topology_hiding = hiding_state
     if not try_remove_own_route_fast(relay):
         return False
     if relay.flow_tokens:
         relay.rewrite_in_dialog_from_to()
-    calls = worker.features.dialog_observer
-    if calls is not None and not calls.before_stateless_request(relay):
+    observer = worker.features.dialog_observer
+    if observer is not None and not observer.before_stateless_request(relay):
         return True
     target = target_for_request_uri(relay)
     address = relay.get_cached_target_address(target)
@@ -274,8 +282,8 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
     )
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
-    if calls is not None:
-        calls.on_ack_sent(relay)
+    if observer is not None:
+        observer.on_ack_sent(relay)
     return True
 
 
@@ -301,27 +309,27 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
 
 def _forward_rewritten_ack(request: ProxyRequest, rewrites_caller: bool, ack: Message) -> None:
     """Forward an ACK whose SDP the media relay has rewritten."""
-    seen = make_request(request.worker, ack, request.source, request.listener)
-    seen.relay_state.topology_hiding = request.relay_state.topology_hiding
-    _forward_ack(seen, rewrites_caller)
+    ack_request = make_request(request.worker, ack, request.source, request.listener)
+    ack_request.relay_state.topology_hiding = request.relay_state.topology_hiding
+    _forward_ack(ack_request, rewrites_caller)
 
 
 def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     """Forward an ACK statelessly and record it in its dialog."""
-    calls = request.worker.features.dialog_observer
-    if forward_stateless_request(request, rewrites_caller) and calls is not None:
-        calls.on_ack_sent(request.relay_state)
+    observer = request.worker.features.dialog_observer
+    if forward_stateless_request(request, rewrites_caller) and observer is not None:
+        observer.on_ack_sent(request.relay_state)
 
 
 def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> bool:
     """Forward an ACK or CANCEL without a transaction. Return False if it matches no known call and
     is not forwarded.
     """
-    calls = request.worker.features.dialog_observer
+    observer = request.worker.features.dialog_observer
     if (
-        calls is not None
+        observer is not None
         and request.method == "CANCEL"
-        and calls.take_over_call_in_setup(
+        and observer.take_over_call_in_setup(
             request.message, request.datagram, request.source, request.listener
         )
     ):
@@ -335,9 +343,9 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
             request.worker
         ).hiding_state_of_invite(request.message)
     if (
-        calls is not None
+        observer is not None
         and len(request.message.to_tag) > 0
-        and not calls.before_stateless_request(request.relay_state)
+        and not observer.before_stateless_request(request.relay_state)
     ):
         return False
     targets = _stateless_targets(request)
@@ -352,9 +360,9 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
             _send_to_target(request, target, breadth, 0)
     else:
         request.worker.counters.add(DROP_REQUESTS, 1)
-    if request.method != "CANCEL" or calls is None or not calls.may_have_unreplicated_calls():
+    if request.method != "CANCEL" or observer is None or not observer.may_have_unreplicated_calls():
         return is_forwarded
-    _send_cancel_to_likely_targets(request, calls)
+    _send_cancel_to_likely_targets(request, observer)
     return True  # without a 481, the caller retransmits until the call's record may be here
 
 
@@ -395,8 +403,8 @@ def _is_from_registered_host(request: ProxyRequest) -> bool:
     caller = parse_uri(request.message.from_addr.uri)
     phones = worker.registrar.lookup_targets(caller, "INVITE", worker.wall)
     for phone in filter_reachable_targets(worker, phones):
-        where = b"sip:" + phone.received if phone.received else phone.uri
-        if parse_uri(where).host == host:
+        phone_uri = b"sip:" + phone.received if phone.received else phone.uri
+        if parse_uri(phone_uri).host == host:
             return True
     return False
 

@@ -22,12 +22,12 @@ cdef int URI_FROM_SIGNED_ROUTE
 cdef int CALLER_CONTACT_INDEX, FROM_URI_INDEX, LEG_CONTACT_INDEX, LEG_REAL_ADDRESS_INDEX
 cdef int CALLER_REAL_ADDRESS_INDEX, REPLACES, SIP_PORT, TO_URI_INDEX
 
-@cython.locals(target=Target, found=Target, dialog=Dialog, feature=Feature)
+@cython.locals(target=Target, token_target=Target, dialog=Dialog, feature=Feature)
 cpdef Target target_for_request_uri(Relay relay)
 cpdef retarget_if_flow_closed(Relay relay, Target target)
-@cython.locals(uri=Uri, caller=Uri, known=Uri, key=bytes, phone=Target)
+@cython.locals(uri=Uri, caller=Uri, contact_uri=Uri, key=bytes, phone=Target)
 cpdef Target _out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
-@cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, reached=bytes, target=Target)
+@cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, real_address=bytes, target=Target)
 cdef Target _target_from_replaces(WorkerContext worker, bytes replaces, bytes request_uri)
 @cython.locals(phone=Target, target=Target, feature=Feature)
 cpdef list reachable_targets(WorkerContext worker, object request, bytes called_uri, list phones)

@@ -54,9 +54,9 @@ def target_for_request_uri(relay: Relay) -> Target:
     if not relay.message.to_tag:
         if relay.flow_tokens:
             for feature in relay.worker.features.target_from_route_token_hooks:
-                found = feature.target_from_route_token(relay)
-                if found is not None:
-                    return found
+                token_target = feature.target_from_route_token(relay)
+                if token_target is not None:
+                    return token_target
         if not relay.get_remaining_routes():
             return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
@@ -126,8 +126,8 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
         key = aor_key(parse_uri(uri_with(caller, uri.user, None, None)))
         registrar, now = worker.registrar, worker.wall
         for phone in lookup(registrar.table, key, request.method, now, registrar.error_counts):
-            known = parse_uri(phone.uri)
-            if (known.host, known.port or SIP_PORT) == (uri.host, uri.port or SIP_PORT):
+            contact_uri = parse_uri(phone.uri)
+            if (contact_uri.host, contact_uri.port or SIP_PORT) == (uri.host, uri.port or SIP_PORT):
                 phone.uri = request_uri
                 return phone
     return target_for(request_uri)
@@ -155,22 +155,22 @@ def _target_from_replaces(
     tracker = worker.dialog_tracker
     if tracker is None:
         return None
-    call_id, own, other = split_replaces_value(
+    call_id, to_tag, from_tag = split_replaces_value(
         get_topology_filter(worker).restore_replaces(replaces)
     )
-    for caller_tag, callee_tag in ((other, own), (own, other)):
+    for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = tracker.get_dialog(dialog_key(call_id, caller_tag))
         if dialog is None:
             continue
         leg = find_leg_offset(dialog.encoded_record, callee_tag)
         if leg < 0:
             continue
-        if callee_tag == own:
+        if callee_tag == to_tag:
             contact = read_leg_string(dialog.encoded_record, leg, LEG_CONTACT_INDEX)
-            reached = read_leg_string(dialog.encoded_record, leg, LEG_REAL_ADDRESS_INDEX)
+            real_address = read_leg_string(dialog.encoded_record, leg, LEG_REAL_ADDRESS_INDEX)
             aor = read_dialog_string(dialog.encoded_record, TO_URI_INDEX)
         else:
-            contact, reached = (
+            contact, real_address = (
                 read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX),
                 read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX),
             )
@@ -178,7 +178,7 @@ def _target_from_replaces(
         if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)
             target.methods = ALL_METHODS  # it is a phone
-            target.received = current_party_address(worker, aor, contact, reached)
+            target.received = current_party_address(worker, aor, contact, real_address)
             return target
     return None
 

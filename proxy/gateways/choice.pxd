@@ -24,20 +24,20 @@ cdef class GatewaySelector:
 
     @cython.locals(gateway=Gateway)
     cpdef bint _has_available_gateway(self, uint64_t wall_ms) except *
-    @cython.locals(best=list, priority=int, level=int, gateway=Gateway, chosen=Gateway,
+    @cython.locals(best=list, priority=int, level=int, gateway=Gateway, selected=Gateway,
                    first_choice=Gateway)
     cpdef Gateway next_gateway(self, uint64_t wall_ms)
-    @cython.locals(first=list, last=int, mark=double, low=int, high=int, middle=int)
+    @cython.locals(gateways=list, last_index=int, threshold=double, low=int, high=int, middle=int)
     cpdef Gateway _pick_top_priority_gateway(self)
-    @cython.locals(size=Py_ssize_t, index=Py_ssize_t, other=Py_ssize_t)
+    @cython.locals(size=Py_ssize_t, index=Py_ssize_t, second_index=Py_ssize_t)
     cpdef list pick_two_random_gateways(self, list candidates)
-    @cython.locals(total=double, mark=double, gateway=Gateway)
+    @cython.locals(total=double, remaining=double, gateway=Gateway)
     cpdef Gateway _pick_by_weight(self, list candidates)
-    @cython.locals(chosen=Gateway, highest=double, equals=int, score=double, gateway=Gateway)
+    @cython.locals(best=Gateway, best_score=double, tie_count=int, score=double, gateway=Gateway)
     cpdef Gateway _pick_by_hash_or_capacity(self, list candidates)
     @cython.locals(calls=int)
     cpdef double _free_capacity_score(self, Gateway gateway) except *
-    @cython.locals(chosen=Gateway, highest=uint64_t, drawn=uint64_t, gateway=Gateway)
+    @cython.locals(best=Gateway, best_score=uint64_t, score=uint64_t, gateway=Gateway)
     cpdef Gateway _pick_by_key(self, list candidates)
 
 

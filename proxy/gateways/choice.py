@@ -118,43 +118,43 @@ class GatewaySelector:
             best.append(gateway)
         if not best:
             return None
-        chosen = best[0]
+        selected = best[0]
         if len(best) > 1 and self.selection_order != _ORDER_AS_LISTED:
-            chosen = (
+            selected = (
                 self._pick_by_weight(best)
                 if self.selection_order == _ORDER_BY_WEIGHT
                 else self._pick_by_hash_or_capacity(best)
             )
-        self.tried_gateways.append(chosen)
-        return chosen
+        self.tried_gateways.append(selected)
+        return selected
 
     def _pick_top_priority_gateway(self) -> Gateway:
         """Return the gateway to try first, without checking whether it is up or enabled."""
-        first = self.top_priority_gateways
-        last = len(first) - 1
-        if last == 0 or self.selection_order == _ORDER_AS_LISTED:
-            return first[0]
+        gateways = self.top_priority_gateways
+        last_index = len(gateways) - 1
+        if last_index == 0 or self.selection_order == _ORDER_AS_LISTED:
+            return gateways[0]
         if self.selection_order != _ORDER_BY_WEIGHT:
-            return self._pick_by_hash_or_capacity(first)
-        mark = self.random_float() * self.cumulative_weights[last]
-        low, high = 0, last
+            return self._pick_by_hash_or_capacity(gateways)
+        threshold = self.random_float() * self.cumulative_weights[last_index]
+        low, high = 0, last_index
         while low < high:
             middle = (low + high) // 2
-            if self.cumulative_weights[middle] > mark:
+            if self.cumulative_weights[middle] > threshold:
                 high = middle
             else:
                 low = middle + 1
-        return first[low]
+        return gateways[low]
 
     def _pick_by_weight(self, candidates: list[Gateway]) -> Gateway:
         """Return a random gateway from `candidates`, in proportion to its weight."""
         total = 0
         for gateway in candidates:
             total += gateway.weight
-        mark = self.random_float() * total
+        remaining = self.random_float() * total
         for gateway in candidates:
-            mark -= gateway.weight
-            if mark < 0:
+            remaining -= gateway.weight
+            if remaining < 0:
                 return gateway
         return candidates[len(candidates) - 1]
 
@@ -169,43 +169,43 @@ class GatewaySelector:
             return self._pick_by_key(candidates)
         if len(candidates) > _MAX_GATEWAYS_COMPARED:
             candidates = self.pick_two_random_gateways(candidates)
-        chosen = candidates[0]
-        highest = -1.0e300
-        equals = 0
+        best = candidates[0]
+        best_score = -1.0e300
+        tie_count = 0
         for gateway in candidates:
             score = self._free_capacity_score(gateway)
-            if score > highest:
-                highest = score
-                chosen = gateway
-                equals = 1
-            elif score == highest:
-                equals += 1
-                if self.random_float() * equals < 1:
-                    chosen = gateway
-        return chosen
+            if score > best_score:
+                best_score = score
+                best = gateway
+                tie_count = 1
+            elif score == best_score:
+                tie_count += 1
+                if self.random_float() * tie_count < 1:
+                    best = gateway
+        return best
 
     def _pick_by_key(self, candidates: list[Gateway]) -> Gateway:
         """Return the gateway with the highest rendezvous hash score for the request's key."""
-        chosen = candidates[0]
-        highest = mix64(self.key_hash ^ chosen.hash)
+        best = candidates[0]
+        best_score = mix64(self.key_hash ^ best.hash)
         for gateway in candidates:
-            drawn = mix64(self.key_hash ^ gateway.hash)
-            if gateway.weight == chosen.weight:
-                if drawn <= highest:
+            score = mix64(self.key_hash ^ gateway.hash)
+            if gateway.weight == best.weight:
+                if score <= best_score:
                     continue
-            elif _rendezvous_score(drawn, gateway.weight) <= _rendezvous_score(
-                highest, chosen.weight
+            elif _rendezvous_score(score, gateway.weight) <= _rendezvous_score(
+                best_score, best.weight
             ):
                 continue
-            chosen, highest = gateway, drawn
-        return chosen
+            best, best_score = gateway, score
+        return best
 
     def pick_two_random_gateways(self, candidates: list[Gateway]) -> list[Gateway]:
         """Return two different gateways chosen at random."""
         size = len(candidates)
         index = int(self.random_float() * size)
-        other = int(self.random_float() * (size - 1))
-        return [candidates[index], candidates[other + (other >= index)]]
+        second_index = int(self.random_float() * (size - 1))
+        return [candidates[index], candidates[second_index + (second_index >= index)]]
 
     def _free_capacity_score(self, gateway: Gateway) -> float:
         """Return a gateway's score for load balancing; the highest score is selected.

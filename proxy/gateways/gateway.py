@@ -71,8 +71,8 @@ class GatewayEntry(NamedTuple):
         if "=" not in self.resource:
             return {}
         return {
-            gateway_profile_value(self.name, item).encode(): n
-            for item, n in self.call_limits_by_resource.items()
+            gateway_profile_value(self.name, item).encode(): limit
+            for item, limit in self.call_limits_by_resource.items()
         }
 
     @property
@@ -92,10 +92,10 @@ class GatewayEntry(NamedTuple):
     @property
     def extension_fields(self) -> dict[str, Any]:
         """The non-empty fields that earlier sipherd versions do not know, as a dict by name."""
-        known = zip(
+        pairs = zip(
             self._fields[LEGACY_FIELD_COUNT:], tuple(self)[LEGACY_FIELD_COUNT:], strict=True
         )
-        return {name: value for name, value in known if value}
+        return {name: value for name, value in pairs if value}
 
 
 @cython.cclass
@@ -176,8 +176,8 @@ def _uri_host_port_params(uri: bytes) -> bytes:
     if scheme.lower() != b"sips":
         return address
     hostport, *params = address.split(b";")
-    others = [param for param in params if not param.lower().startswith(b"transport=")]
-    return b";".join([hostport, *others, b"transport=tls"])
+    other_params = [param for param in params if not param.lower().startswith(b"transport=")]
+    return b";".join([hostport, *other_params, b"transport=tls"])
 
 
 class GatewaySet:

@@ -59,12 +59,14 @@ def record_gateway_failure(
         and not table.read_u32(row, RESPONDS_TO_OPTIONS_FIELD)
     ):
         return False
-    misses = table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD) + 1
-    table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, misses)
+    timeout_count = table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD) + 1
+    table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, timeout_count)
     if table.read_u32(row, IS_DOWN_FIELD):
         table.write_u32(row, CONSECUTIVE_RESPONSES_FIELD, 0)
         return False
-    return misses >= FAILURES_TO_MARK_DOWN and set_gateway_health(table, row, True, reason, wall_ms)
+    return timeout_count >= FAILURES_TO_MARK_DOWN and set_gateway_health(
+        table, row, True, reason, wall_ms
+    )
 
 
 def set_gateway_health(

@@ -14,9 +14,9 @@ cdef class RouteTable:
     cdef readonly uint64_t _used_prefix_lengths_bitmap
     cdef readonly object _extra_data_offset, _extra_data_bytes
 
-    @cython.locals(length=Py_ssize_t, found=bytes, matches=list)
+    @cython.locals(length=Py_ssize_t, value=bytes, matches=list)
     cpdef list matching_prefixes(self, object group, bytes number)
-    @cython.locals(key=bytes, hashed=uint64_t, index=uint64_t, word=uint64_t, offset=size_t,
+    @cython.locals(key=bytes, key_hash=uint64_t, index=uint64_t, bucket=uint64_t, offset=size_t,
                    length=Py_ssize_t)
     cpdef bytes lookup_prefix(self, object group, bytes prefix)
     cpdef bint is_time_window_active(self, size_t index) except -1

@@ -33,11 +33,11 @@ class RouteTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        words = layout.read_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION).geometry
-        _, self._bucket_count, self._buckets_offset, self._records_offset = words[:4]
-        self._extra_data_offset, self._extra_data_bytes, self._used_prefix_lengths_bitmap = words[
-            4:7
-        ]
+        geometry = layout.read_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION).geometry
+        _, self._bucket_count, self._buckets_offset, self._records_offset = geometry[:4]
+        self._extra_data_offset, self._extra_data_bytes, self._used_prefix_lengths_bitmap = (
+            geometry[4:7]
+        )
         if self._extra_data_offset + self._extra_data_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
@@ -71,11 +71,11 @@ class RouteTable:
         lengths: set[int] = set()
         for (group, prefix), value in rules.items():
             key = _prefix_key(group, prefix)
-            hashed = hash64(key, _HASH_SEED)
-            index = hashed % count
+            key_hash = hash64(key, _HASH_SEED)
+            index = key_hash % count
             while slots[index]:
                 index = (index + 1) % count
-            slots[index] = hashed >> 32 << 32 | (offset - records_at) // 8 + 1
+            slots[index] = key_hash >> 32 << 32 | (offset - records_at) // 8 + 1
             head = len(key).to_bytes(4, "little") + len(value).to_bytes(4, "little")
             arena.put(offset, head + key + value)
             offset += _record_size(len(key) + len(value))
@@ -83,8 +83,8 @@ class RouteTable:
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, extra_data)
         mask = sum([1 << length for length in lengths])
-        words = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), mask)
-        layout.write_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION, words)
+        geometry = (recurrence_count, count, slots_at, records_at, text_at, len(extra_data), mask)
+        layout.write_header(arena, SHM_FILE_KIND, LAYOUT_DESCRIPTION, geometry)
         return RouteTable(arena)
 
     @property
@@ -99,19 +99,19 @@ class RouteTable:
         matches = []
         for length in range(min(len(number), MAX_PREFIX_DIGITS), -1, -1):
             if self._used_prefix_lengths_bitmap >> length & 1:
-                found = self.lookup_prefix(group, number[:length])
-                if found is not None:
-                    matches.append((number[:length], found))
+                value = self.lookup_prefix(group, number[:length])
+                if value is not None:
+                    matches.append((number[:length], value))
         return matches
 
     def lookup_prefix(self, group: int, prefix: bytes) -> bytes | None:
         """Return the encoded routing rules for exactly this group and number prefix, or None."""
         key = _prefix_key(group, prefix)
-        hashed = hash64(key, _HASH_SEED)
-        index = hashed % self._bucket_count
-        while word := self.arena.u64(self._buckets_offset + 8 * index):
-            if word >> 32 == hashed >> 32:
-                offset = self._records_offset + 8 * ((word & _MASK32) - 1)
+        key_hash = hash64(key, _HASH_SEED)
+        index = key_hash % self._bucket_count
+        while bucket := self.arena.u64(self._buckets_offset + 8 * index):
+            if bucket >> 32 == key_hash >> 32:
+                offset = self._records_offset + 8 * ((bucket & _MASK32) - 1)
                 length = self.arena.u32(offset)
                 if length == len(key) and self.arena.equals(offset + _RECORD_HEADER_BYTES, key):
                     return self.arena.copy(

@@ -16,11 +16,11 @@ cdef class DynamicRouter:
     cpdef object find_caller_group(self, str user, str domain)
     @cython.locals(digits=bytes, prefix=bytes)
     cpdef tuple find_rule(self, str number, object group)
-    @cython.locals(found=tuple, members=list)
+    @cython.locals(match=tuple, members=list)
     cpdef Routes select_gateways(self, str number, object group, object random_float)
     @cython.locals(names=list)
     cdef list _gateways_of_destination(self, str name, object random_float)
 
 
-@cython.locals(left=list, drawn=list, mark=double)
+@cython.locals(remaining=list, ordered=list, threshold=double)
 cpdef list order_destinations(object destinations, object order, object random_float)

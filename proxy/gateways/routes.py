@@ -83,8 +83,8 @@ class DynamicRouter:
 
     def find_caller_group(self, user: str, domain: str) -> int:
         """Return a caller's routing group, or 0 if the caller has none."""
-        found = self.group_id_by_user.get(f"{user}@{domain.removesuffix('.')}")
-        return self.group_id_by_user.get(user, 0) if found is None else found
+        group = self.group_id_by_user.get(f"{user}@{domain.removesuffix('.')}")
+        return self.group_id_by_user.get(user, 0) if group is None else group
 
     def find_rule(self, number: str, group: int) -> tuple[str, DynamicRoutingRule] | None:
         """Return (matched prefix, rule) for a number, or None if no rule applies."""
@@ -104,10 +104,10 @@ class DynamicRouter:
         """Return the gateways for a dialled number in failover order, skipping undefined gateway
         names.
         """
-        found = self.find_rule(number, group)
-        if found is None:
+        match = self.find_rule(number, group)
+        if match is None:
             return Routes([])
-        prefix, rule = found
+        prefix, rule = match
         members: list[Gateway] = []
         for name in order_destinations(rule.destinations, rule.order, random_float):
             for gateway in self._gateways_of_destination(name, random_float):
@@ -136,14 +136,14 @@ def order_destinations(
     """
     if order != WEIGHTED_ORDER_LETTER:
         return [name for name, _ in destinations]
-    left = list(destinations)
-    drawn: list[str] = []
-    while left:
-        mark = random_float() * sum([weight for _, weight in left])
-        for index, (name, weight) in enumerate(left):
-            mark -= weight
-            if mark < 0 or index == len(left) - 1:
-                drawn.append(name)
-                del left[index]
+    remaining = list(destinations)
+    ordered: list[str] = []
+    while remaining:
+        threshold = random_float() * sum([weight for _, weight in remaining])
+        for index, (name, weight) in enumerate(remaining):
+            threshold -= weight
+            if threshold < 0 or index == len(remaining) - 1:
+                ordered.append(name)
+                del remaining[index]
                 break
-    return drawn
+    return ordered

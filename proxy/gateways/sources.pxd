@@ -8,5 +8,5 @@ cdef class GatewaySourceIndex:
     cdef object _networks
     cdef bint _has_networks
     cdef readonly object hosts
-    @cython.locals(gateways_by_key=dict, found=dict, gateway=Gateway)
+    @cython.locals(gateways_by_key=dict, candidates=dict, gateway=Gateway)
     cpdef Gateway find_gateway(self, Address source, bytes socket)

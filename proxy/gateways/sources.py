@@ -41,19 +41,19 @@ class GatewayNetworkIndex:
         """Return the gateways whose networks contain a host, the smallest network first."""
         if not self.network_gateway_pairs:
             return ()
-        found = self._gateways_by_host_cache.get(host)
-        if found is None:
+        gateways = self._gateways_by_host_cache.get(host)
+        if gateways is None:
             try:
                 address = ipaddress.ip_address(host.strip(b"[]").decode())
             except ValueError:  # a host name
                 return ()
             if len(self._gateways_by_host_cache) >= MAX_CACHED_HOSTS:
                 self._gateways_by_host_cache.clear()
-            found = tuple(
+            gateways = tuple(
                 gateway for network, gateway in self.network_gateway_pairs if address in network
             )
-            self._gateways_by_host_cache[host] = found
-        return found
+            self._gateways_by_host_cache[host] = gateways
+        return gateways
 
     def find_gateway(self, host: bytes, socket: bytes) -> Gateway | None:
         """Return the gateway whose networks contain a host; one with this listener is preferred."""
@@ -83,18 +83,18 @@ class GatewaySourceIndex:
 
     def set_addresses(self, gateway: Gateway, addresses: Iterable[Address]) -> None:
         """Set a gateway's addresses, replacing any earlier ones."""
-        found = tuple(addresses)
-        before = self._addresses_by_gateway.get(gateway, ())
-        if found == before:
+        new_addresses = tuple(addresses)
+        old_addresses = self._addresses_by_gateway.get(gateway, ())
+        if new_addresses == old_addresses:
             return
-        for address in before:
+        for address in old_addresses:
             gateways_by_key = self._gateways_by_host.get(address.host, {})
             for key in _source_keys(gateway, address):
                 gateways_by_key.get(key, {}).pop(gateway, None)
             if not gateways_by_key.get(ANY_LISTENER_AND_PORT_KEY):
                 self._gateways_by_host.pop(address.host, None)
-        self._addresses_by_gateway[gateway] = found
-        for address in found:
+        self._addresses_by_gateway[gateway] = new_addresses
+        for address in new_addresses:
             gateways_by_key = self._gateways_by_host.setdefault(address.host, {})
             for key in _source_keys(gateway, address):
                 gateways_by_key.setdefault(key, {})[gateway] = None
@@ -127,17 +127,17 @@ class GatewaySourceIndex:
         gateways_by_key = self._gateways_by_host.get(source.host)
         if gateways_by_key is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
-        found = gateways_by_key.get(ANY_LISTENER_AND_PORT_KEY, {})
-        if len(found) > 1:
+        candidates = gateways_by_key.get(ANY_LISTENER_AND_PORT_KEY, {})
+        if len(candidates) > 1:
             for key in (
                 (socket, source.port),
                 (socket, ANY_LISTENER_OR_PORT),
                 (ANY_LISTENER_OR_PORT, source.port),
             ):
                 if gateways_by_key.get(key):
-                    found = gateways_by_key[key]
+                    candidates = gateways_by_key[key]
                     break
-        for gateway in found:
+        for gateway in candidates:
             return gateway
         return None
 
@@ -146,10 +146,10 @@ def _source_keys(gateway: Gateway, address: Address) -> tuple[ListenerAndPort, .
     """Return the (listener, port) keys, with wildcards, under which a gateway's address is
     indexed.
     """
-    own, port = gateway.socket, address.port
+    socket, port = gateway.socket, address.port
     return (
-        (own, port),
-        (own, ANY_LISTENER_OR_PORT),
+        (socket, port),
+        (socket, ANY_LISTENER_OR_PORT),
         (ANY_LISTENER_OR_PORT, port),
         (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT),
     )

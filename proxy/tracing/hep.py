@@ -65,7 +65,7 @@ def encode_hep(
     """Build the HEP packet for a message between two sockaddrs, truncating it if too long."""
     seconds, ns = divmod(received_ns, 1_000_000_000)
     if source[0] == _AF_INET6:
-        sides = (
+        address_chunks = (
             _IPV6_FAMILY_CHUNK,
             _SOURCE_IPV6_CHUNK_HEADER,
             source[8:24],
@@ -73,18 +73,22 @@ def encode_hep(
             destination[8:24],
         )
     else:
-        sides = (
+        address_chunks = (
             _IPV4_FAMILY_CHUNK,
             _SOURCE_IPV4_CHUNK_HEADER,
             source[4:8],
             _DEST_IPV4_CHUNK_HEADER,
             destination[4:8],
         )
-    found = find_call_id_offsets(message)
-    call_id = message[found >> 16 : found & 0xFFFF][:MAX_CALL_ID_BYTES] if found > 0 else b""
+    call_id_span = find_call_id_offsets(message)
+    call_id = (
+        message[call_id_span >> 16 : call_id_span & 0xFFFF][:MAX_CALL_ID_BYTES]
+        if call_id_span > 0
+        else b""
+    )
     chunks = b"".join(
         (
-            *sides,
+            *address_chunks,
             *(
                 _TCP_PROTOCOL_CHUNK if is_stream else _UDP_PROTOCOL_CHUNK,
                 _SOURCE_PORT_CHUNK_HEADER,
@@ -107,9 +111,9 @@ def encode_hep(
             ),
         )
     )
-    before = len(_HEP3_MAGIC) + _U16_STRUCT.size + len(chunks) + _CHUNK_HEADER_STRUCT.size
-    payload = message[: MAX_PACKET_BYTES - before]
-    length = _U16_STRUCT.pack(before + len(payload))
+    overhead = len(_HEP3_MAGIC) + _U16_STRUCT.size + len(chunks) + _CHUNK_HEADER_STRUCT.size
+    payload = message[: MAX_PACKET_BYTES - overhead]
+    length = _U16_STRUCT.pack(overhead + len(payload))
     return b"".join(
         (_HEP3_MAGIC, length, chunks, _chunk_header(_PAYLOAD_CHUNK_TYPE, len(payload)), payload)
     )

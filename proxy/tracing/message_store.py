@@ -67,17 +67,17 @@ class TracedMessageStore(EventFile):
 
     def initial_invites(self) -> list[tuple[TracedMessage, Message]]:
         """Return the first INVITE of each traced call, newest first, as (stored, parsed) pairs."""
-        found: dict[bytes, tuple[TracedMessage, Message]] = {}
+        invites: dict[bytes, tuple[TracedMessage, Message]] = {}
         position = self.ring.oldest_position()
         while position and (body := self.ring.read_body(position)):
             position = self.ring.next_position(position)
             if b"INVITE " not in body:
                 continue
             traced = TracedMessage.decode(body)
-            if traced.call_id not in found and traced.data.startswith(b"INVITE "):
+            if traced.call_id not in invites and traced.data.startswith(b"INVITE "):
                 with suppress(BadMessage):
-                    found[traced.call_id] = traced, parse(traced.data)
-        return [*reversed(found.values())]
+                    invites[traced.call_id] = traced, parse(traced.data)
+        return [*reversed(invites.values())]
 
     def _messages_in_hash_bucket(self, call_id: bytes) -> list[TracedMessage]:
         bucket = bucket_for_name(normalize_search_name(call_id))

@@ -14,7 +14,7 @@ cdef Py_ssize_t MAX_CALLS_BEING_TRACED
 cdef class TraceParty:
     cdef readonly bytes user
     cdef readonly bytes host
-    @cython.locals(found=Uri)
+    @cython.locals(parsed=Uri)
     cpdef bint matches_uri(self, bytes uri) except -1
     @cython.locals(preferred_identity=bytes, credentials=Credentials)
     cpdef bint matches_caller(self, Message message) except -1
@@ -33,7 +33,7 @@ cdef class TraceSelector:
     cdef readonly int mask_of_unfiltered_traces
     cdef readonly list filters
     cdef readonly dict trace_mask_by_call_id_hash
-    @cython.locals(found=int, known=int, message=Message, trace_filter=TraceFilter)
+    @cython.locals(mask=int, cached_mask=int, message=Message, trace_filter=TraceFilter)
     cpdef int matching_trace_mask(self, bytes data, bytes sockaddr) except -1
     cpdef _trace_rest_of_call(self, unsigned int call_id_hash, int trace_mask)
     @cython.locals(trace_filter=TraceFilter, bits=int, trace_mask=int)

@@ -41,12 +41,12 @@ class TraceParty:
     def matches_uri(self, uri: bytes) -> bool:
         """Return True if the URI has this party's user and, if one is set, its domain."""
         try:
-            found = parse_uri(uri)
+            parsed = parse_uri(uri)
         except BadMessage:
             return False
-        if self.host and found.host != self.host:
+        if self.host and parsed.host != self.host:
             return False
-        return found.user.removeprefix(b"+") == self.user
+        return parsed.user.removeprefix(b"+") == self.user
 
     def matches_caller(self, message: Message) -> bool:
         """Return True if this party is the message's caller, even with a withheld caller ID.
@@ -118,15 +118,15 @@ class TraceSelector:
         """Return the mask of the traces that match a message from or to `sockaddr`."""
         if not self.filters:
             return self.mask_of_unfiltered_traces
-        known = (
+        cached_mask = (
             self.trace_mask_by_call_id_hash.get(datagram_call_id_hash(data), 0)
             if self.trace_mask_by_call_id_hash
             else 0
         )
-        found = known
+        mask = cached_mask
         message: Message | None = None
         for trace_filter in self.filters:
-            if known & trace_filter.trace_mask_bit or not trace_filter.may_match(
+            if cached_mask & trace_filter.trace_mask_bit or not trace_filter.may_match(
                 data, address_from_sockaddr(sockaddr).host
             ):
                 continue
@@ -136,10 +136,10 @@ class TraceSelector:
                 except BadMessage:
                     break
             if trace_filter.matches(message):
-                found |= trace_filter.trace_mask_bit
-        if message is not None and found != known and message.cseq_method != "OPTIONS":
-            self._trace_rest_of_call(datagram_call_id_hash(data), found)
-        return self.mask_of_unfiltered_traces | found
+                mask |= trace_filter.trace_mask_bit
+        if message is not None and mask != cached_mask and message.cseq_method != "OPTIONS":
+            self._trace_rest_of_call(datagram_call_id_hash(data), mask)
+        return self.mask_of_unfiltered_traces | mask
 
     def _trace_rest_of_call(self, call_id_hash: int, trace_mask: int) -> None:
         """Capture all further messages of a call for the traces in the bit mask `trace_mask`.

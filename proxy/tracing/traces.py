@@ -36,6 +36,6 @@ def encode_traces(traces: list[Trace]) -> bytes:
 def decode_traces(text: bytes) -> list[Trace]:
     """Parse a JSON list of traces, ignoring fields from newer versions."""
     return [
-        Trace(**{name: value for name, value in load.items() if name in _TRACE_FIELD_NAMES})
-        for load in orjson.loads(text or b"[]")
+        Trace(**{name: value for name, value in entry.items() if name in _TRACE_FIELD_NAMES})
+        for entry in orjson.loads(text or b"[]")
     ]

@@ -68,18 +68,18 @@ class Dispatcher:
 
     def __init__(
         self,
-        initial: dict[str, InitialRequestHandler],
+        initial_handlers: dict[str, InitialRequestHandler],
         in_dialog: dict[str, Callable[..., Any]],
         on_reply: Any,
         accepts_quality_reports: bool,
     ) -> None:
-        self._fallback_initial_handler = initial.get(ANY_METHOD)
+        self._fallback_initial_handler = initial_handlers.get(ANY_METHOD)
         self._fallback_in_dialog_handler = in_dialog.get(ANY_METHOD)
-        self._initial_handlers = initial
+        self._initial_handlers = initial_handlers
         self._in_dialog_handlers = in_dialog
         self._reply_handler = on_reply
         self._accepts_quality_reports = accepts_quality_reports
-        self._allow_header = build_allow_header(initial)
+        self._allow_header = build_allow_header(initial_handlers)
 
     def route(self, request: InternalRequest) -> Any:
         """Choose the policy's handler for a request, and return the awaitable that runs it."""
@@ -143,9 +143,9 @@ class EveryRequestDispatcher:
 
 def build_allow_header(methods: Collection[str]) -> bytes:
     """Return the Allow line of a 405 response, for a policy that handles these methods."""
-    calls = ["INVITE", "ACK", "CANCEL", "BYE"] if "INVITE" in methods else []
-    others = sorted({*methods, "OPTIONS"} - {"INVITE", ANY_METHOD, *calls})
-    return f"Allow: {', '.join(calls + others)}\r\n".encode()
+    call_methods = ["INVITE", "ACK", "CANCEL", "BYE"] if "INVITE" in methods else []
+    other_methods = sorted({*methods, "OPTIONS"} - {"INVITE", ANY_METHOD, *call_methods})
+    return f"Allow: {', '.join(call_methods + other_methods)}\r\n".encode()
 
 
 def _is_local_register_or_options(request: InternalRequest) -> bool:
@@ -168,8 +168,8 @@ def _default_in_dialog_action(request: InternalRequest) -> Any:
 async def _run_in_dialog_handler(handler: Callable[..., Any], request: InternalRequest) -> None:
     """Run an `on_in_dialog` handler; apply the default if it did not reply, relay or drop."""
     await handler(wrap_request(request))
-    is_decided = request.final_status or request.dropped or request.fallback_response_status
-    if not is_decided and request.outcome is None:
+    is_handled = request.final_status or request.dropped or request.fallback_response_status
+    if not is_handled and request.outcome is None:
         await _default_in_dialog_action(request)
 
 

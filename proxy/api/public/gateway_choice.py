@@ -90,15 +90,23 @@ def mark_gateway_down(worker: WorkerContext, name: str) -> None:
 
 def find_gateway(worker: WorkerContext, host: bytes, port: int, set_name: str) -> Gateway | None:
     """Return a gateway at an IP address; port 0 matches any port, and "" any set."""
-    installed = worker.features.get(Gateways)
-    if installed is None:
+    feature = worker.features.get(Gateways)
+    if feature is None:
         return None
-    found = installed.sources.gateways_at_host(host)
+    candidates = feature.sources.gateways_at_host(host)
     if set_name:
-        sets = [item for name, item in installed.sets.items() if _matches_set_name(name, set_name)]
-        found = {gateway for gateway in found if any(gateway in item.members for item in sets)}
+        gateway_sets = [
+            item for name, item in feature.sets.items() if _matches_set_name(name, set_name)
+        ]
+        candidates = {
+            gateway
+            for gateway in candidates
+            if any(gateway in item.members for item in gateway_sets)
+        }
     matching = [
-        item for item in found if not port or installed.sources.has_host_and_port(item, host, port)
+        item
+        for item in candidates
+        if not port or feature.sources.has_host_and_port(item, host, port)
     ]
     return min(matching, key=lambda item: item.name, default=None)
 
@@ -115,5 +123,5 @@ def _resolve_gateway_set(
 ) -> GatewaySet:
     if isinstance(gateways, Routes):
         return gateways
-    members = gateways_feature.get_gateway_set(gateways)
-    return gateways_feature.filter_by_resource(members, resource) if resource else members
+    gateway_set = gateways_feature.get_gateway_set(gateways)
+    return gateways_feature.filter_by_resource(gateway_set, resource) if resource else gateway_set

@@ -50,7 +50,7 @@ class Handlers:
         }
         if ANY_METHOD in by_method:  # these need entries of their own, which add Record-Route
             by_method = dict.fromkeys(DIALOG_FORMING_METHODS, by_method[ANY_METHOD]) | by_method
-        initial = {
+        initial_handlers = {
             method: InitialRequestHandler(method, item.function, **item.options)
             for method, item in by_method.items()
         }
@@ -63,12 +63,16 @@ class Handlers:
             self._single_handler_of_kind("on_reply"),
             self._single_handler_of_kind("on_branch"),
         )
-        dispatcher = Dispatcher(initial, in_dialog, on_reply, "accept_quality_report" in used_names)
-        on_every = self._single_handler_of_kind("on_every_request")
-        namespace[POLICY_ATTRIBUTE] = (
-            dispatcher.route if on_every is None else EveryRequestDispatcher(on_every).route
+        dispatcher = Dispatcher(
+            initial_handlers, in_dialog, on_reply, "accept_quality_report" in used_names
         )
-        self.handles_invites = "INVITE" in initial or on_every is not None
+        on_every_request = self._single_handler_of_kind("on_every_request")
+        namespace[POLICY_ATTRIBUTE] = (
+            dispatcher.route
+            if on_every_request is None
+            else EveryRequestDispatcher(on_every_request).route
+        )
+        self.handles_invites = "INVITE" in initial_handlers or on_every_request is not None
         self.on_reply = None if on_reply is None else dispatcher.call_on_reply
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)
         source = self._single_handler_of_kind("password_source")
@@ -100,14 +104,14 @@ class Handlers:
 
 def _reject_duplicate_handlers(registrations: Sequence[HandlerRegistration]) -> None:
     """Raise ConfigError if two handlers claim the same messages, or two jobs share a name."""
-    first: dict[tuple[str, str], HandlerRegistration] = {}
-    every = next(
+    first_by_key: dict[tuple[str, str], HandlerRegistration] = {}
+    catch_all = next(
         (registration for registration in registrations if registration.kind == "on_every_request"),
         None,
     )
     for registration in registrations:
-        if every is not None and registration.kind in ("on_request", "on_in_dialog"):
-            reason = f"on_every_request at {every.source_location} gets all requests"
+        if catch_all is not None and registration.kind in ("on_request", "on_in_dialog"):
+            reason = f"on_every_request at {catch_all.source_location} gets all requests"
             raise ConfigError(
                 [
                     f"{registration.source_location}: {registration.kind} "
@@ -121,15 +125,15 @@ def _reject_duplicate_handlers(registrations: Sequence[HandlerRegistration]) -> 
         else:
             keys = registration.methods_or_events or (ANY_METHOD,)
         for key in keys:
-            other = first.setdefault((registration.kind, key), registration)
-            if other is not registration:
+            earlier = first_by_key.setdefault((registration.kind, key), registration)
+            if earlier is not registration:
                 description = (
                     registration.kind if key == ANY_METHOD else f"{registration.kind} for {key}"
                 )
                 raise ConfigError(
                     [
                         f"{registration.source_location}: {description} is "
-                        f"already at {other.source_location}."
+                        f"already at {earlier.source_location}."
                     ]
                 )
 
@@ -150,11 +154,11 @@ def _wrap_requestless_handler(
     """
 
     @wraps(handler)
-    async def run(runner: Any, *arguments: Any) -> Any:
+    async def run_handler(runner: Any, *arguments: Any) -> Any:
         _policy = namespace.get(POLICY_ATTRIBUTE)  # keeps the policy loaded across a reload
         return await handler(wrap_server(runner), *convert(*arguments))
 
-    return run
+    return run_handler
 
 
 def _decode_password_arguments(username: bytes, realm: bytes) -> tuple[str, str]:

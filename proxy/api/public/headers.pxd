@@ -17,9 +17,9 @@ cdef class Headers:
     cdef Message _message(self)
     cdef HeaderChanges _changes(self)
     cdef HeaderChanges _writable_changes(self)
-    @cython.locals(changes=HeaderChanges, header=int, value=bytes, found=list)
+    @cython.locals(changes=HeaderChanges, header=int, value=bytes, values=list)
     cdef str _first_value(self, object name)
-    @cython.locals(changes=HeaderChanges, message=Message, found=list, edits=dict, line=bytes)
+    @cython.locals(changes=HeaderChanges, message=Message, values=list, edits=dict, line=bytes)
     cdef list _values(self, bytes name)
 
 @cython.locals(view=Headers)

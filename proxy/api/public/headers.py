@@ -202,25 +202,25 @@ class Headers:
         if header and changes is None:
             value = self._message().header(header)
         else:
-            found = self._values(encode_text(name))
-            value = found[0] if found else None
+            values = self._values(encode_text(name))
+            value = values[0] if values else None
         return None if value is None else decode_text(value)
 
     def _values(self, name: bytes) -> list[bytes]:
         message, changes = self._message(), self._changes()
         if changes is None or not (changes.lines_to_insert or changes.line_edits):
             return message.named(name)
-        found: list[bytes] = []
+        values: list[bytes] = []
         for line in changes.lines_to_insert:
             added_name, _, added_value = line.partition(b":")
             if header_name_key(added_name) == header_name_key(name):
-                found.append(added_value.strip())
+                values.append(added_value.strip())
         edits = dict(changes.line_edits)
         for index in message.header_indexes_by_name(name):
             value = edits.get(index, message.value(index))
             if value is not None:
-                found.append(value)
-        return found
+                values.append(value)
+        return values
 
 
 def wrap_headers(relay: Relay | None, reply: Reply | None, received: Message | None) -> Headers:
@@ -249,9 +249,9 @@ def header_lines(headers: NewHeaders | None) -> bytes:
 
 def _cached_header_id(name: str) -> int:
     """Return the parser's ID of a header name, or 0 if it has none."""
-    found = _HEADER_ID_CACHE.get(name)
-    if found is None:
-        found = header_id(encode_text(name))
+    cached_id = _HEADER_ID_CACHE.get(name)
+    if cached_id is None:
+        cached_id = header_id(encode_text(name))
         if len(_HEADER_ID_CACHE) < _MAX_CACHED_HEADER_NAMES:
-            _HEADER_ID_CACHE[name] = found
-    return found
+            _HEADER_ID_CACHE[name] = cached_id
+    return cached_id

@@ -17,7 +17,7 @@ cdef class Response:
 
 @cython.final
 cdef class Reply(Response):
-    @cython.locals(sent=Message)
+    @cython.locals(outgoing=Message)
     cdef _set_status_line(self, bytes line)
 
 @cython.final

@@ -156,10 +156,14 @@ class Reply(Response):
             if reply.status == 603:
                 reply.change_status(486)
         """
-        old = self._received_message.status
-        low, high = (101, 199) if old < 200 else (200, 299) if old < 300 else (300, 699)
+        old_status = self._received_message.status
+        low, high = (
+            (101, 199) if old_status < 200 else (200, 299) if old_status < 300 else (300, 699)
+        )
         if not low <= status <= high:
-            raise ValueError(f"a {old} response can only become {low} to {high}, not {status}")
+            raise ValueError(
+                f"a {old_status} response can only become {low} to {high}, not {status}"
+            )
         if not reason.isprintable():
             raise ValueError("a reason phrase must not contain control characters")
         phrase = encode_text(reason) if reason else reason_phrase(status)
@@ -199,9 +203,9 @@ class Reply(Response):
         self._reply.drop()
 
     def _set_status_line(self, line: bytes) -> None:
-        sent = self._reply.outgoing_message
-        if line != _status_line(sent):
-            self._reply.outgoing_message = parse(line + sent.data[sent.first_line_end :])
+        outgoing = self._reply.outgoing_message
+        if line != _status_line(outgoing):
+            self._reply.outgoing_message = parse(line + outgoing.data[outgoing.first_line_end :])
 
 
 @cython.no_gc

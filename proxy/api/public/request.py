@@ -106,11 +106,11 @@ class Request(RequestEditor):
         """
         encoded_realm = None if realm is None else encode_text(realm)
         if password is not None:
-            secret = encode_text(password)
-            authenticating = authenticate(self._request, encoded_realm, www, check_user, secret)
-            return ResultConvertingAwaitable(
-                MustAwaitWrapper("authorize", authenticating), wrap_user
+            encoded_password = encode_text(password)
+            awaitable = authenticate(
+                self._request, encoded_realm, www, check_user, encoded_password
             )
+            return ResultConvertingAwaitable(MustAwaitWrapper("authorize", awaitable), wrap_user)
         return _make_authorization(self._request, encoded_realm, www, check_user)
 
     def challenge(self, realm: str | None = None, *, www: bool | None = None) -> None:
@@ -258,8 +258,8 @@ class Request(RequestEditor):
                     break
         """
         encoded_key = None if key is None else encode_text(key)
-        chosen = select_gateways(self._request, gateways, encoded_key, resource, turn, skip)
-        return [wrap_selected_gateway(routes) for routes in chosen]
+        selection = select_gateways(self._request, gateways, encoded_key, resource, turn, skip)
+        return [wrap_selected_gateway(routes) for routes in selection]
 
     # -- responding and forwarding ----------------------------------------------------------------
 
@@ -349,15 +349,17 @@ class Request(RequestEditor):
                 request.relay("sip:voicemail@192.0.2.20")
         """
         request = self._request
-        chosen = None if targets is None else _unwrap_targets(targets)
+        core_targets = None if targets is None else _unwrap_targets(targets)
         if next_hop is not None or socket is not None:
-            chosen = _set_next_hop_and_socket(request, chosen, next_hop, socket)
-        elif chosen is None and not request.in_dialog and BranchHook in request.worker.features:
-            chosen = _set_next_hop_and_socket(request, None, None, None)
-        is_empty = chosen is not None and len(chosen) == 0
+            core_targets = _set_next_hop_and_socket(request, core_targets, next_hop, socket)
+        elif (
+            core_targets is None and not request.in_dialog and BranchHook in request.worker.features
+        ):
+            core_targets = _set_next_hop_and_socket(request, None, None, None)
+        is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
             return wrap_result(request, _result_for_empty_targets(request))
-        outcome = request.relay(chosen, timeout, response_timeout, continue_on_6xx)
+        outcome = request.relay(core_targets, timeout, response_timeout, continue_on_6xx)
         return wrap_result(request, outcome)
 
     def relay_to(
@@ -442,9 +444,9 @@ class Request(RequestEditor):
         Example:
             result = await request.follow_redirect(await request.relay(request.lookup()))
         """
-        following = follow_if_redirected(self._request, unwrap_result(result), max_redirects)
+        awaitable = follow_if_redirected(self._request, unwrap_result(result), max_redirects)
         return ResultConvertingAwaitable(
-            MustAwaitWrapper("follow_redirect", following), self._wrap_result
+            MustAwaitWrapper("follow_redirect", awaitable), self._wrap_result
         )
 
     # -- dialogs ----------------------------------------------------------------------------------
@@ -593,8 +595,8 @@ class Request(RequestEditor):
                 await request.transfer(music="sip:moh@192.0.2.20")
         """
         on_leave = "cancel" if cancel_on_hang_up else "go on"
-        transferring = transfer_call(self._request, on_leave, notify, music, renegotiate)
-        return MustAwaitWrapper("transfer", transferring)
+        awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate)
+        return MustAwaitWrapper("transfer", awaitable)
 
     def park(
         self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = ""
@@ -630,8 +632,8 @@ class Request(RequestEditor):
             if not await request.unpark("701"):
                 request.reply(404)
         """
-        retrieving = retrieve_parked_call(self._request, encode_text(slot), other_domains)
-        return MustAwaitWrapper("unpark", retrieving)
+        awaitable = retrieve_parked_call(self._request, encode_text(slot), other_domains)
+        return MustAwaitWrapper("unpark", awaitable)
 
     def pick_up(self, user: str, *, other_domains: bool = False) -> Awaitable[bool]:
         """Connect this INVITE to a call that is ringing at another user (call pickup).
@@ -710,14 +712,14 @@ class Authorization:
         )
         if user is not NotImplemented:
             return known(wrap_user(user))
-        authenticating = authenticate(
+        awaitable = authenticate(
             self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
         )
-        return _await_and_wrap_user(authenticating)
+        return _await_and_wrap_user(awaitable)
 
 
-def _await_and_wrap_user(authenticating: Awaitable[Any]) -> Generator[Any, Any, User | None]:
-    return wrap_user((yield from authenticating.__await__()))
+def _await_and_wrap_user(awaitable: Awaitable[Any]) -> Generator[Any, Any, User | None]:
+    return wrap_user((yield from awaitable.__await__()))
 
 
 def _make_authorization(

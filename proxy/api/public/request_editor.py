@@ -135,8 +135,8 @@ class RequestEditor(RequestFields):
             await request.relay_to("backup")
         """
         request, relay = self._request, self._request.relay_state
-        internal = None if target is None else unwrap_target(target)
-        uri = undo_changes(relay, request.message, saved, internal)
+        core_target = None if target is None else unwrap_target(target)
+        uri = undo_changes(relay, request.message, saved, core_target)
         if uri != relay.request_uri:
             request.set_request_uri(uri)
 

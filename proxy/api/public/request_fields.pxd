@@ -24,5 +24,5 @@ from proxy.sip.uri cimport parse_uri
 cdef int FROM, TO
 
 cdef class RequestFields(Server):
-    @cython.locals(relay=Relay, changed=bytes)
+    @cython.locals(relay=Relay, new_value=bytes)
     cdef NameAddr _name_addr(self, int header)

@@ -278,11 +278,11 @@ class RequestFields(Server):
     def _name_addr(self, header: int) -> NameAddr:
         """Return From or To as it would be forwarded."""
         relay = self._request.relay_state
-        changed = (
+        new_value = (
             b""
             if relay.pending_header_changes is None
             else relay.pending_header_changes.changed_value(header)
         )
         return parse_name_addr(
-            changed or relay.message.value(relay.message.first_header_index(header))
+            new_value or relay.message.value(relay.message.first_header_index(header))
         )

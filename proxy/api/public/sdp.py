@@ -43,12 +43,12 @@ class Sdp:
 
     @text.setter
     def text(self, text: str) -> None:
-        data, old = encode_text(text), self._sdp_bytes()
-        if data == old:
+        data, old_sdp = encode_text(text), self._sdp_bytes()
+        if data == old_sdp:
             return
         if self._replace_body is None:
             raise TypeError("this response is read-only: change responses in an on_reply handler")
-        if not old:
+        if not old_sdp:
             raise ValueError("the message has no SDP to edit: add one with replace_body()")
         self._replace_body(with_sdp(self._get_message(), data).body)
 

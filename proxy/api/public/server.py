@@ -311,7 +311,7 @@ class Server:
         Example:
             server.send_request("NOTIFY", "sip:bob@example.com", headers={"Event": "check-sync"})
         """
-        sending = self._runner.send_request(
+        awaitable = self._runner.send_request(
             method,
             checked_uri(uri).raw,
             headers=header_lines(headers),
@@ -321,7 +321,7 @@ class Server:
             next_hop=b"" if next_hop is None else checked_uri(next_hop).raw,
             timeout=timeout,
         )
-        return ResultConvertingAwaitable(sending, self._wrap_result)
+        return ResultConvertingAwaitable(awaitable, self._wrap_result)
 
     def table(self, name: str) -> Table:
         """Return the key-value table `[tables.NAME]`, which all workers and nodes share.

@@ -23,13 +23,13 @@ async def find_trusted_peer(request: Any) -> AddressRow | None:
     result = await request.sql_query(_SELECT_TRUSTED_PEERS_SQL, address=host)
     if not result.ok:
         request.log("cannot read table trusted", level="error", reason=result.failure)
-    caller, called = str(request.received.from_uri), str(request.original_uri)
+    caller, callee = str(request.received.from_uri), str(request.original_uri)
     for row in result.rows:
         proto, pattern = row["proto"].lower(), row["from_pattern"] or ""
         if (
             proto in ("any", transport)
             and re.search(pattern, caller)
-            and re.search(row["ruri_pattern"] or "", called)
+            and re.search(row["ruri_pattern"] or "", callee)
         ):
             mask = 128 if ":" in host else 32
             return AddressRow(0, host, mask, 0, proto, pattern, row["tag"] or "")

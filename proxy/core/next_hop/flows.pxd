@@ -17,6 +17,6 @@ cpdef switch_to_current_flow(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)
 cpdef bytes current_party_address(WorkerContext worker, bytes aor, bytes contact,
     bytes real_address)
-@cython.locals(flows=FlowTables, found=Address)
+@cython.locals(flows=FlowTables, current=Address)
 cpdef Address current_phone_address(WorkerContext worker, Message request, Address address)
 cpdef bytes format_connection_id(Address source)

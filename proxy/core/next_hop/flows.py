@@ -44,13 +44,13 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
     because it may have re-registered from another port or network. Of several candidates, one with
     the same transport is preferred.
     """
-    before = parse_uri(target.uri)
-    user, is_alike = before.user, False
+    old_uri = parse_uri(target.uri)
+    user, is_same_transport = old_uri.user, False
     phones = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
     for phone in filter_reachable_targets(worker, phones):
         uri = parse_uri(phone.uri)
-        if uri.user == user and (uri.transport == before.transport or not is_alike):
-            is_alike = uri.transport == before.transport
+        if uri.user == user and (uri.transport == old_uri.transport or not is_same_transport):
+            is_same_transport = uri.transport == old_uri.transport
             target.received = phone.received or uri.hostport  # a UDP phone that is not behind NAT
         if phone.uri == target.uri:
             return
@@ -83,14 +83,14 @@ def current_phone_address(
     flows: FlowTables | None = worker.flow_tables
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
-    reach = current_party_address(
+    real_address = current_party_address(
         worker, request.to_addr.uri, request.request_uri, address.uri_target
     )
-    if b";flow=" not in reach:
-        uri = parse_uri(b"sip:" + reach)
+    if b";flow=" not in real_address:
+        uri = parse_uri(b"sip:" + real_address)
         return address_if_ip_literal(uri.host, uri.port)
-    found = address_from_uri_target(reach)
-    return None if found is None or not flows.is_open(found.flow) else found
+    current = address_from_uri_target(real_address)
+    return None if current is None or not flows.is_open(current.flow) else current
 
 
 def format_connection_id(source: Address) -> bytes:
@@ -114,5 +114,5 @@ def response_destination(our_via: Via, next_via: Via) -> tuple[Address | None, b
     if address is None or not name:
         return address, b"" if address is None else address.host
     transport, _, flow = name.partition(b"-")
-    reach = b"%b;transport=%b;flow=%b" % (address.hostport, transport, flow)
-    return address_from_uri_target(reach), address.host + name
+    real_address = b"%b;transport=%b;flow=%b" % (address.hostport, transport, flow)
+    return address_from_uri_target(real_address), address.host + name

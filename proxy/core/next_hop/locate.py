@@ -114,11 +114,11 @@ def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...
     """Return a next hop's addresses from the configured IP addresses `hosts`, without DNS."""
     transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
     port = hop.port or TRANSPORT_SPECS[transport].default_port
-    found = [
+    addresses = [
         _address_with_transport(address_if_ip_literal(host, port), transport, hop.host)
         for host in hosts
     ]
-    return tuple(address for address in found if address is not None)
+    return tuple(address for address in addresses if address is not None)
 
 
 def _address_with_transport(
@@ -201,38 +201,38 @@ def _select_srv_targets(
         return transport, [Srv(0, 0, hop.port, name)]
     services = [(transport, TRANSPORT_SPECS[transport].srv_prefix + name)]
     if not hop.transport:
-        (answer,) = yield (DnsQuery(name, "NAPTR"),)
+        (result,) = yield (DnsQuery(name, "NAPTR"),)
         # A NAPTR failure is ignored, because such servers often handle SRV correctly.
-        chosen = _select_naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
+        naptr = _select_naptr_service(cast("tuple[Naptr, ...]", result.records), transports)
         streams = [
             candidate
             for candidate in transports
             if candidate != UDP and not TRANSPORT_SPECS[candidate].is_websocket
         ]
-        others = [
+        fallbacks = [
             (candidate, TRANSPORT_SPECS[candidate].srv_prefix + name) for candidate in streams
         ]
-        services = [chosen] if chosen else services + others
-    declined = ""
+        services = [naptr] if naptr else services + fallbacks
+    unsupported = ""
     for transport, service in services:
-        (answer,) = yield (DnsQuery(service, "SRV"),)
-        if answer.failed:
+        (result,) = yield (DnsQuery(service, "SRV"),)
+        if result.failed:
             raise NextHopLookupError(DNS_TIMEOUT)
-        records = cast("tuple[Srv, ...]", answer.records)
-        if offered := _usable_srv_records(records, random_float):
-            return transport, offered
-        if records and not declined:  # RFC 2782: the service is explicitly not offered
-            declined = TRANSPORT_NAMES[transport].decode().upper()
-    if declined:
-        raise NextHopLookupError(f"the domain offers no SIP over {declined}")
+        records = cast("tuple[Srv, ...]", result.records)
+        if usable := _usable_srv_records(records, random_float):
+            return transport, usable
+        if records and not unsupported:  # RFC 2782: the service is explicitly not offered
+            unsupported = TRANSPORT_NAMES[transport].decode().upper()
+    if unsupported:
+        raise NextHopLookupError(f"the domain offers no SIP over {unsupported}")
     transport = services[0][0]
     return transport, [Srv(0, 0, TRANSPORT_SPECS[transport].default_port, name)]
 
 
 def _usable_srv_records(records: Sequence[Srv], random_float: UniformRandom) -> list[Srv]:
-    offered = [record for record in records if record.port and is_dns_name(record.target)]
-    offered.sort(key=_srv_priority)
-    return order_srv_records(offered[:MAX_DNS_RECORDS], random_float)
+    usable = [record for record in records if record.port and is_dns_name(record.target)]
+    usable.sort(key=_srv_priority)
+    return order_srv_records(usable[:MAX_DNS_RECORDS], random_float)
 
 
 def _srv_priority(record: Srv) -> int:
@@ -267,9 +267,9 @@ def order_srv_records(records: Sequence[Srv], random_float: UniformRandom) -> li
     ordered: list[Srv] = []
     for priority in sorted({record.priority for record in records}):
         # Weight 0 goes first, so that it keeps a very small chance.
-        waiting = sorted((r for r in records if r.priority == priority), key=_srv_weight)
-        while waiting:
-            ordered.append(waiting.pop(_pick_by_weight(waiting, random_float)))
+        remaining = sorted((srv for srv in records if srv.priority == priority), key=_srv_weight)
+        while remaining:
+            ordered.append(remaining.pop(_pick_by_weight(remaining, random_float)))
     return ordered
 
 
@@ -279,11 +279,11 @@ def _srv_weight(record: Srv) -> int:
 
 def _pick_by_weight(candidates: list[Srv], random_float: UniformRandom) -> int:
     total = sum(record.weight for record in candidates)
-    mark = int(random_float() * (total + 1))
-    running = 0
+    threshold = int(random_float() * (total + 1))
+    running_sum = 0
     for index, record in enumerate(candidates):
-        running += record.weight
-        if running >= mark:
+        running_sum += record.weight
+        if running_sum >= threshold:
             return index
     return len(candidates) - 1
 
@@ -300,9 +300,9 @@ def _resolve_srv_targets(
     results = yield queries
     targets: list[Address] = []
     failed = False
-    for index, answer in enumerate(results):
-        failed = failed or answer.failed
-        for text in cast("tuple[bytes, ...]", answer.records[:MAX_DNS_RECORDS]):
+    for index, result in enumerate(results):
+        failed = failed or result.failed
+        for text in cast("tuple[bytes, ...]", result.records[:MAX_DNS_RECORDS]):
             port = srv_targets[index // len(ip_versions)].port
             address = _address_with_transport(address_if_ip_literal(text, port), transport, domain)
             if address is not None and address not in targets:

@@ -11,9 +11,11 @@ cdef bytes DICTIONARY_FIRST_BYTE_FLAGS
 cdef tuple COMPRESSION_DICTIONARY
 cdef BytesBuilder _token_buffer
 
-@cython.locals(text=bytes, mac="unsigned long long", whole=bytearray, token=bytes)
+@cython.locals(text=bytes, mac="unsigned long long", buffer=bytearray, token=bytes)
 cpdef bytes encrypt_token(Signer signer, bytes context, list plaintexts, bint compress=*)
-@cython.locals(known=tuple, whole=bytearray, found=bytes, mac="unsigned long long", texts=list)
+@cython.locals(
+    cached=tuple, buffer=bytearray, plaintext=bytes, mac="unsigned long long", texts=list
+)
 cpdef list decrypt_token(Signer signer, bytes context, bytes token, bint is_compressed=*)
 cpdef int put_in_bounded_cache(dict cache, bytes key, object value) except -1
 @cython.locals(
@@ -26,8 +28,8 @@ cdef int _apply_keystream(Signer signer, unsigned long long mac, bytearray token
 @cython.locals(p="unsigned char *", i=Py_ssize_t)
 cdef int _xor_word(bytearray token, Py_ssize_t offset, unsigned long long word) except -1
 @cython.locals(p="const unsigned char *", draft=BytesBuilder, start=Py_ssize_t, offset=Py_ssize_t,
-               end=Py_ssize_t, stop=Py_ssize_t, word=bytes, byte=bytes,
-               begins_word="const unsigned char *")
+               end=Py_ssize_t, phrase_end=Py_ssize_t, phrase=bytes, byte=bytes,
+               first_byte_flags="const unsigned char *")
 cdef bytes _compress_headers(bytes text)
-@cython.locals(word=bytes, byte=bytes)
+@cython.locals(phrase=bytes, byte=bytes)
 cdef bytes _decompress_headers(bytes text)

@@ -56,10 +56,10 @@ def encrypt_token(
     if compress:
         text = _compress_headers(text)
     mac = signer.token_mac(context, text)
-    whole = mutable_copy(ZEROED_MAC_FIELD + text)
-    _xor_word(whole, 0, mac)
-    _apply_keystream(signer, mac, whole)
-    token = _encode_base64(whole)
+    buffer = mutable_copy(ZEROED_MAC_FIELD + text)
+    _xor_word(buffer, 0, mac)
+    _apply_keystream(signer, mac, buffer)
+    token = _encode_base64(buffer)
     put_in_bounded_cache(signer.decrypted_token_cache, token, (context, plaintexts))
     return token
 
@@ -68,21 +68,21 @@ def decrypt_token(
     signer: Signer, context: bytes, token: bytes, is_compressed: bool = False
 ) -> list[bytes]:
     """Decrypt a token into its strings; return [] if it is forged or made for another `context`."""
-    known = signer.decrypted_token_cache.get(token)
-    if known is not None and known[0] == context:
-        return known[1]
+    cached = signer.decrypted_token_cache.get(token)
+    if cached is not None and cached[0] == context:
+        return cached[1]
     try:
-        whole = mutable_copy(a2b_base64(token.translate(URLSAFE_TO_STANDARD_BASE64) + b"=="))
+        buffer = mutable_copy(a2b_base64(token.translate(URLSAFE_TO_STANDARD_BASE64) + b"=="))
     except ValueError:
         return []
-    if len(whole) <= MAC_BYTES:
+    if len(buffer) <= MAC_BYTES:
         return []
-    mac = int.from_bytes(whole[:MAC_BYTES], "big")
-    _apply_keystream(signer, mac, whole)
-    found = immutable_copy(whole)[MAC_BYTES:]
-    if signer.token_mac(context, found) != mac:
+    mac = int.from_bytes(buffer[:MAC_BYTES], "big")
+    _apply_keystream(signer, mac, buffer)
+    plaintext = immutable_copy(buffer)[MAC_BYTES:]
+    if signer.token_mac(context, plaintext) != mac:
         return []
-    texts = (_decompress_headers(found) if is_compressed else found).split(b"\0")
+    texts = (_decompress_headers(plaintext) if is_compressed else plaintext).split(b"\0")
     put_in_bounded_cache(signer.decrypted_token_cache, token, (context, texts))
     return texts
 
@@ -137,16 +137,20 @@ def _compress_headers(text: bytes) -> bytes:
     draft = _token_buffer
     draft.reset()
     start = offset = 0
-    end, begins_word = len(text), DICTIONARY_FIRST_BYTE_FLAGS
+    end, first_byte_flags = len(text), DICTIONARY_FIRST_BYTE_FLAGS
     while offset < end:
-        if begins_word[p[offset]]:
-            for word, byte in COMPRESSION_DICTIONARY:
-                stop = offset + len(word)
-                if stop <= end and p[offset + 1] == word[1] and slice_equals(p, offset, stop, word):
+        if first_byte_flags[p[offset]]:
+            for phrase, byte in COMPRESSION_DICTIONARY:
+                phrase_end = offset + len(phrase)
+                if (
+                    phrase_end <= end
+                    and p[offset + 1] == phrase[1]
+                    and slice_equals(p, offset, phrase_end, phrase)
+                ):
                     draft.add_slice(text, start, offset)
                     draft.add(byte)
-                    start = stop
-                    offset = stop - 1
+                    start = phrase_end
+                    offset = phrase_end - 1
                     break
         offset += 1
     draft.add_slice(text, start, end)
@@ -157,6 +161,6 @@ def _decompress_headers(text: bytes) -> bytes:
     """Decompress text that `_compress_headers` has compressed."""
     if text.startswith(UNCOMPRESSED_MARKER):
         return text[1:]
-    for word, byte in COMPRESSION_DICTIONARY:
-        text = text.replace(byte, word)
+    for phrase, byte in COMPRESSION_DICTIONARY:
+        text = text.replace(byte, phrase)
     return text

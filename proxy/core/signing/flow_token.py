@@ -29,9 +29,9 @@ if not cython.compiled:
     ESCAPE_TABLE = bytes.maketrans(b";=", b"~+")
     UNESCAPE_TABLE = bytes.maketrans(b"~+", b";=")
 
-    def _format_flow_token(side: bytes, reach: bytes, mac: int) -> bytes:
+    def _format_flow_token(param_prefix: bytes, real_address: bytes, mac: int) -> bytes:
         """Build a flow token from its parameter prefix, address and MAC."""
-        return b"%b%b~%016x" % (side, reach.translate(ESCAPE_TABLE), mac)
+        return b"%b%b~%016x" % (param_prefix, real_address.translate(ESCAPE_TABLE), mac)
 
     def _unescape_flow_address(tokens: bytes, start: int, end: int) -> bytes:
         """Return the unescaped address between two offsets of a flow token."""
@@ -72,11 +72,13 @@ def flow_token_address(
         if end < 0:
             end = len(tokens)
         if end - start > MAC_HEX_DIGITS and tokens[end - MAC_HEX_DIGITS - 1] == ord("~"):
-            reach = _unescape_flow_address(tokens, start, end - MAC_HEX_DIGITS - 1)
+            real_address = _unescape_flow_address(tokens, start, end - MAC_HEX_DIGITS - 1)
             if matches_hex16(
-                tokens, end - MAC_HEX_DIGITS, _flow_token_mac(signer, call_id, contact, reach)
+                tokens,
+                end - MAC_HEX_DIGITS,
+                _flow_token_mac(signer, call_id, contact, real_address),
             ):
-                return reach
+                return real_address
         tokens = slice_bytes(tokens, end, len(tokens))
         offset = find_text(tokens, param_prefix)
     return b""
@@ -90,8 +92,8 @@ def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, real_address
     while end < size and (48 <= p[end] <= 57 or p[end] == ord(".")):
         end += 1
     if 0 < start < end < size and p[end] == ord(":"):  # fast path for an IPv4 address
-        after = find_byte(p, end, size, ord(";"))
-        port = scan_number(p, end + 1, after if after >= 0 else size, 65_535)
+        params_start = find_byte(p, end, size, ord(";"))
+        port = scan_number(p, end + 1, params_start if params_start >= 0 else size, 65_535)
         if port > 0:
             return signer.flow_token_mac(
                 call_id, slice_bytes(contact, start, end), port, real_address
@@ -130,9 +132,9 @@ def callee_contact_token(signer: Signer, message: Message, contact: bytes, host:
     signature covers `host` and the user part of `contact`. `message` supplies the Call-ID and From
     tag; it is the 2xx or a later request from the caller.
     """
-    signed = b"%b%b %b" % (CALLEE_CONTACT_TOKEN_PARAM, parse_uri(contact).user, host)
+    signed_data = b"%b%b %b" % (CALLEE_CONTACT_TOKEN_PARAM, parse_uri(contact).user, host)
     return CALLEE_CONTACT_TOKEN_PARAM + signer.route_cookie(
-        message.call_id, message.from_tag, signed
+        message.call_id, message.from_tag, signed_data
     )
 
 

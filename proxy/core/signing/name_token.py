@@ -46,14 +46,14 @@ def contact_with_host(contact_value: bytes, address: bytes) -> bytes:
     `address` holds the new host, port and URI parameters.
     """
     try:
-        first = parse_contacts([contact_value])[0]
+        first_contact = parse_contacts([contact_value])[0]
     except BadMessage:
         return b"<sip:" + address + b">"
-    credentials, at_sign, _ = first.uri.rpartition(b"@")
+    credentials, at_sign, _ = first_contact.uri.rpartition(b"@")
     prefix = (
-        (credentials if at_sign else first.uri.partition(b":")[0] or b"sip")
+        (credentials if at_sign else first_contact.uri.partition(b":")[0] or b"sip")
         + (at_sign or b":")
         + address
     )
-    params = b";" + first.params if first.params else b""
-    return b"<" + prefix + b">" + params + contact_value.partition(first.raw)[2]
+    params = b";" + first_contact.params if first_contact.params else b""
+    return b"<" + prefix + b">" + params + contact_value.partition(first_contact.raw)[2]

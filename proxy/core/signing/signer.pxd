@@ -3,7 +3,7 @@ from proxy.core.signing.siphash cimport SipHash, siphash
 from proxy.sip.message cimport Message
 from libc.string cimport memcmp, memcpy
 
-cdef inline unsigned long long eight_digits(unsigned long long n) noexcept:
+cdef inline unsigned long long hex8_word(unsigned long long n) noexcept:
     """Return the eight hex digits of a 32-bit number as a word, highest digit first in memory."""
     n = n >> 16 | (n & 0xFFFF) << 32
     n = (n >> 8 & 0x000000FF000000FFULL) | (n & 0x000000FF000000FFULL) << 16
@@ -13,17 +13,17 @@ cdef inline unsigned long long eight_digits(unsigned long long n) noexcept:
         (n + 0x0606060606060606ULL) >> 4 & 0x0101010101010101ULL
     ) * 39
 
-cdef inline void put_digits(unsigned char *room, unsigned long long number) noexcept:
+cdef inline void put_hex16(unsigned char *out, unsigned long long number) noexcept:
     """Write a 64-bit number as sixteen hex digits."""
-    cdef unsigned long long high = eight_digits(number >> 32)
-    cdef unsigned long long low = eight_digits(number & 0xFFFFFFFFULL)
-    memcpy(room, &high, 8)
-    memcpy(room + 8, &low, 8)
+    cdef unsigned long long high = hex8_word(number >> 32)
+    cdef unsigned long long low = hex8_word(number & 0xFFFFFFFFULL)
+    memcpy(out, &high, 8)
+    memcpy(out + 8, &low, 8)
 
 cdef inline bytes _hex16(unsigned long long number):
     """Return a 64-bit number as sixteen hex digits."""
     cdef unsigned char digits[16]
-    put_digits(digits, number)
+    put_hex16(digits, number)
     return digits[:16]
 
 cdef inline bint matches_hex16(
@@ -31,7 +31,7 @@ cdef inline bint matches_hex16(
 ) noexcept:
     """Return True if the sixteen characters at `offset` are the hex digits of `number`."""
     cdef unsigned char digits[16]
-    put_digits(digits, number)
+    put_hex16(digits, number)
     return memcmp(p + offset, digits, 16) == 0
 
 cdef unsigned long long LOW_32_BITS, ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR
@@ -47,8 +47,8 @@ cdef inline bytes _format_branch(unsigned long long mac, unsigned long long suff
     """Format a Via branch from its MAC and suffix."""
     cdef unsigned char text[39]
     memcpy(text, b"z9hG4bK", 7)
-    put_digits(text + 7, mac)
-    put_digits(text + 23, suffix)
+    put_hex16(text + 7, mac)
+    put_hex16(text + 23, suffix)
     return text[:39]
 
 cpdef bytes hex_digits(unsigned long long value, int width)

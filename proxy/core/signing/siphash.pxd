@@ -34,11 +34,13 @@ cdef inline void _sip_round(unsigned long long *v) noexcept:
     v[1] = _rotate_left(v[1], 17) ^ v[2]
     v[2] = _rotate_left(v[2], 32)
 
-cdef inline void _absorb_word(unsigned long long *v, unsigned long long word, bint lean) noexcept:
+cdef inline void _absorb_word(
+    unsigned long long *v, unsigned long long word, bint fewer_rounds
+) noexcept:
     """Absorb one 64-bit word into the state `v`."""
     v[3] ^= word
     _sip_round(v)
-    if not lean:
+    if not fewer_rounds:
         _sip_round(v)
     v[0] ^= word
 
@@ -52,7 +54,7 @@ cdef class SipHash:
     ) noexcept
     cdef int add_number(self, unsigned long long number) noexcept
     @cython.locals(v="unsigned long long[4]", state="unsigned long long *",
-                   p="const unsigned char *", size=Py_ssize_t, whole=Py_ssize_t,
+                   p="const unsigned char *", size=Py_ssize_t, aligned_size=Py_ssize_t,
                    offset=Py_ssize_t, fewer_rounds=bint)
     cdef int add_bytes(self, bytes text) noexcept
     @cython.locals(v="unsigned long long *")

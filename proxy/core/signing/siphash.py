@@ -36,11 +36,11 @@ if not cython.compiled:
         v[1] = _rotate_left(v[1], 17) ^ v[2]
         v[2] = _rotate_left(v[2], 32)
 
-    def _absorb_word(v: list[int], word: int, lean: bool) -> None:
+    def _absorb_word(v: list[int], word: int, fewer_rounds: bool) -> None:
         """Absorb one 64-bit word into the state `v`."""
         v[3] ^= word
         _sip_round(v)
-        if not lean:
+        if not fewer_rounds:
             _sip_round(v)
         v[0] ^= word
 
@@ -83,11 +83,11 @@ class SipHash:
         v = [state[0], state[1], state[2], state[3]]
         p = text
         size = len(text)
-        whole = size & -8
+        aligned_size = size & -8
         fewer_rounds = self.uses_fewer_rounds
-        for offset in range(0, whole, 8):
+        for offset in range(0, aligned_size, 8):
             _absorb_word(v, word_at(p, offset), fewer_rounds)
-        _absorb_word(v, _last_word(p, whole, size), fewer_rounds)
+        _absorb_word(v, _last_word(p, aligned_size, size), fewer_rounds)
         state[0] = v[0]
         state[1] = v[1]
         state[2] = v[2]
