@@ -14,7 +14,7 @@ cdef class AddressGroups(Feature):
     cpdef Py_ssize_t group_id_for_address(self, Address address) except -2
     @cython.locals(raw=bytes, offset=int, index=int, number="unsigned int")
     cpdef list entries_for_host(self, Address address)
-    @cython.locals(found=list, networks=dict, other=int, mask=int)
+    @cython.locals(rows=list, networks=dict, version=int, mask=int)
     cdef list _entries_for_ip_integer(self, int ip_version, object ip_integer, int address_bits)
 
 cdef object _first_matching_entry(list entries, object group, object port, str proto, str pattern)

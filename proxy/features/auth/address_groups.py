@@ -69,7 +69,7 @@ class AddressGroups(Feature):
         """
         prefixes: dict[tuple[int, int], dict[int, list[AddressRow]]] = {}
         entries: list[AddressRow] = []
-        bad = 0
+        invalid_count = 0
         errors: list[str] = []
         for row_index, row in enumerate(rows):
             if row_index % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
@@ -77,14 +77,14 @@ class AddressGroups(Feature):
             try:
                 entry, version, number = parse_address_row(row)
             except ValueError as error:
-                bad += 1
+                invalid_count += 1
                 if len(errors) < MAX_REPORTED_BAD_ROWS:
                     errors.append(str(error))
                 continue
             entries.append(entry)
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
-        self.entries[:], self.bad_rows, self.bad_row_errors = entries, bad, errors
+        self.entries[:], self.bad_rows, self.bad_row_errors = entries, invalid_count, errors
         self._networks_by_prefix_length = [
             (version, mask, networks)
             for (mask, version), networks in sorted(prefixes.items(), reverse=True)
@@ -133,11 +133,11 @@ class AddressGroups(Feature):
     def _entries_for_ip_integer(
         self, ip_version: int, ip_integer: int, address_bits: int
     ) -> list[AddressRow]:
-        found: list[AddressRow] = []
-        for other, mask, networks in self._networks_by_prefix_length:
-            if other == ip_version:
-                found += networks.get(ip_integer >> (address_bits - mask), ())
-        return found
+        rows: list[AddressRow] = []
+        for version, mask, networks in self._networks_by_prefix_length:
+            if version == ip_version:
+                rows += networks.get(ip_integer >> (address_bits - mask), ())
+        return rows
 
 
 def _first_matching_entry(

@@ -44,7 +44,7 @@ cdef class Authentication(Feature):
     cdef readonly tuple offered_algorithms
 
     cpdef bint serves_realm(self, bytes realm) except -1
-    @cython.locals(index=int, credentials=Credentials, made_ms="long long")
+    @cython.locals(index=int, credentials=Credentials, issued_ms="long long")
     cpdef bint responds_to_recent_challenge(
         self, Message request, Address source, long long now_ms) except -1
     @cython.locals(domains=Domains)
@@ -56,14 +56,14 @@ cdef class Authentication(Feature):
     )
     cpdef bytes realm_for_request(self, ServerRequest request, bint as_registrar)
     @cython.locals(message=Message, best=Credentials, credentials=Credentials, rank=Py_ssize_t,
-                   stronger=Py_ssize_t, index=int, count=int, algorithms=tuple)
+                   stronger_rank=Py_ssize_t, index=int, count=int, algorithms=tuple)
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
     @cython.locals(lines=bytes, name=bytes, nonce=bytes, offered=tuple, algorithm=int)
     cpdef challenge(self, ServerRequest request, bint as_registrar, bytes realm, bint stale,
         int weaker_than=*)
     @cython.locals(request_uri=bytes)
     cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials credentials) except *
-    @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, right=bint)
+    @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, is_correct=bint)
     cpdef bint verify_response(
         self, ServerRequest request, Credentials credentials, CachedResult cached_result) except *
     @cython.locals(request_hash="unsigned long long", worker=WorkerContext, verdict=int)
@@ -78,7 +78,7 @@ cdef class Authentication(Feature):
     cpdef bint _is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *
     cpdef bint is_uri_of_user(self, ServerRequest request, User user, Uri uri) except *
 
-@cython.locals(agent=bytes)
+@cython.locals(user_agent=bytes)
 cdef bint _supports_only_md5(Message message) except -1
 @cython.locals(uri=Uri, domains=Domains, must_be_local=bint)
 cpdef request_credentials(
@@ -87,5 +87,5 @@ cpdef request_credentials(
 cpdef Uri _uri_user_must_own(ServerRequest request, bint as_registrar)
 cpdef _reply_auth_unavailable(ServerRequest request)
 
-@cython.locals(plain=bytes)
+@cython.locals(unescaped=bytes)
 cpdef bint _user_part_equals(bytes user, bytes name) except *

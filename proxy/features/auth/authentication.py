@@ -119,10 +119,10 @@ class Authentication(Feature):
         credentials = parse_credentials(request.value(index)) if index >= 0 else None
         if credentials is None:
             return False
-        made_ms = self.nonce_issuer.verified_issue_time_ms(
+        issued_ms = self.nonce_issuer.verified_issue_time_ms(
             credentials.nonce, credentials.realm, credentials.algorithm, source.host
         )
-        return made_ms > 0 and bool(self.nonce_issuer.is_fresh(made_ms, now_ms))
+        return issued_ms > 0 and bool(self.nonce_issuer.is_fresh(issued_ms, now_ms))
 
     # -- realm, credentials, challenge ----------------------------------------------------------
 
@@ -149,10 +149,10 @@ class Authentication(Feature):
         """Return the request's digest credentials for `realm`; None if it has none. Credentials for
         the realm that sipherd 0.1.0 used instead are accepted too.
         """
-        found = self._credentials_for_realm(request, header, realm)
-        if found is None and uri.host != realm and self._is_legacy_realm(request, uri, realm):
-            found = self._credentials_for_realm(request, header, uri.host)
-        return found
+        credentials = self._credentials_for_realm(request, header, realm)
+        if credentials is None and uri.host != realm and self._is_legacy_realm(request, uri, realm):
+            credentials = self._credentials_for_realm(request, header, uri.host)
+        return credentials
 
     def _is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
         """Return True if the URI's host is a domain alias that sipherd 0.1.0 used as the realm.
@@ -192,10 +192,10 @@ class Authentication(Feature):
                 raise BadMessage("Too many credentials")
             credentials = parse_credentials(message.value(index))
             if credentials is not None and credentials.realm == realm:
-                for stronger in range(rank):
-                    if algorithms[stronger] == credentials.algorithm:
+                for stronger_rank in range(rank):
+                    if algorithms[stronger_rank] == credentials.algorithm:
                         best = credentials
-                        rank = stronger
+                        rank = stronger_rank
                         break
             index = message.next_header_index(index)
         return best
@@ -270,10 +270,10 @@ class Authentication(Feature):
             self.challenge(request, as_registrar, credentials.realm, True, credentials.algorithm)
             return
         uri = _uri_user_must_own(request, as_registrar)
-        again = credentials.realm == realm != uri.host and self._is_legacy_realm(
+        switches_realm = credentials.realm == realm != uri.host and self._is_legacy_realm(
             request, uri, realm
         )
-        self.challenge(request, as_registrar, uri.host if again else realm, again)
+        self.challenge(request, as_registrar, uri.host if switches_realm else realm, switches_realm)
 
     # -- authentication steps -------------------------------------------------------------------
 
@@ -329,14 +329,14 @@ class Authentication(Feature):
         here. This is for phones that ignore the `algorithm` parameter: they take the nonce of the
         first challenge and use it with MD5.
         """
-        found = self.nonce_issuer.verified_issue_time_ms(
+        issued_ms = self.nonce_issuer.verified_issue_time_ms(
             credentials.nonce, realm, credentials.algorithm, source
         )
-        for algorithm in self.rules.algorithms if found == 0 else ():
-            found = found or self.nonce_issuer.verified_issue_time_ms(
+        for algorithm in self.rules.algorithms if issued_ms == 0 else ():
+            issued_ms = issued_ms or self.nonce_issuer.verified_issue_time_ms(
                 credentials.nonce, realm, algorithm, source
             )
-        return found
+        return issued_ms
 
     def verify_response(
         self, request: ServerRequest, credentials: Credentials, cached_result: CachedResult
@@ -348,11 +348,13 @@ class Authentication(Feature):
         record = cached_result.body if cached_result.state == RESULT_FOUND else b""
         method = request.method.encode()
         body = request.message.body if credentials.qop == 2 else b""
-        right = self.verifier.is_response_correct(credentials, method, body, get_ha1(record, kind))
+        is_correct = self.verifier.is_response_correct(
+            credentials, method, body, get_ha1(record, kind)
+        )
         if record and not has_ha1(record, kind):
             request.worker.counters.add(AUTH_NO_HASH, 1)
             return False
-        return right and cached_result.state == RESULT_FOUND
+        return is_correct and cached_result.state == RESULT_FOUND
 
     def _cached_subscriber(self, credentials: Credentials, domain: bytes) -> CachedResult:
         """Return the cached subscriber lookup result for the user named in the credentials.
@@ -360,34 +362,34 @@ class Authentication(Feature):
         The same sequence of queries is tried as in `_authenticate_user`, but only in the cache.
         """
         query = self.subscriber_query(credentials.username, credentials.realm, domain)
-        tried = 0
+        attempt = 0
         while True:
-            answer = self.user_lookup.cache.get_result(query.cache_key)
-            tried += 1
-            other = self.next_subscriber_query(credentials, domain, tried)
-            if other is None or (answer.state == RESULT_FOUND and not query.full_name):
-                return answer
-            query = other
+            result = self.user_lookup.cache.get_result(query.cache_key)
+            attempt += 1
+            next_query = self.next_subscriber_query(credentials, domain, attempt)
+            if next_query is None or (result.state == RESULT_FOUND and not query.full_name):
+                return result
+            query = next_query
 
     def should_refetch_user(self, credentials: Credentials, domain: bytes) -> bool:
         """Return True if a failed authentication should be retried with a fresh database lookup.
 
         The cached entry may be out of date, because the password was changed or the user is new.
         """
-        answer = self._cached_subscriber(credentials, domain)
+        result = self._cached_subscriber(credentials, domain)
         return not self._has_only_weaker_ha1(
-            answer, credentials
-        ) and self.user_lookup.allow_early_refresh(answer)
+            result, credentials
+        ) and self.user_lookup.allow_early_refresh(result)
 
     def _has_only_weaker_ha1(self, cached_result: CachedResult, credentials: Credentials) -> bool:
         """Return True if the user has no HA1 for the algorithm tried, but one for a weaker one."""
-        tried = HASH_BY_ALGORITHM[credentials.algorithm]
-        if cached_result.state != RESULT_FOUND or has_ha1(cached_result.body, tried):
+        used_hash = HASH_BY_ALGORITHM[credentials.algorithm]
+        if cached_result.state != RESULT_FOUND or has_ha1(cached_result.body, used_hash):
             return False
         kinds = [
             HASH_BY_ALGORITHM[offered_algorithm] for offered_algorithm in self.offered_algorithms
         ]
-        return any(kind < tried and has_ha1(cached_result.body, kind) for kind in kinds)
+        return any(kind < used_hash and has_ha1(cached_result.body, kind) for kind in kinds)
 
     def report_auth_failure(
         self, request: ServerRequest, credentials: Credentials, cached_result: CachedResult
@@ -484,8 +486,10 @@ class Authentication(Feature):
         """Return True if a URI is in the user's domain, or in a domain with the same realm."""
         if uri.host == user.realm:
             return True
-        ours = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is not None
-        return ours and self.realm_for_uri(request, uri) == user.realm
+        is_local = (
+            request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is not None
+        )
+        return is_local and self.realm_for_uri(request, uri) == user.realm
 
     def is_uri_of_user(self, request: ServerRequest, user: User, uri: Uri) -> bool:
         """Return True if a URI has the user's own name and domain (no alias lookup)."""
@@ -500,8 +504,10 @@ class Authentication(Feature):
         if alias is not None and alias.state == RESULT_FOUND:
             name, _, domain = alias.body.partition(b"\0")
             # With `use_domain`, the realm may be the domain of another user with the same name.
-            same = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
-            if name == user.name and same:
+            is_same_domain = domain == user.domain or (
+                domain == user.realm and not self.rules.use_domain
+            )
+            if name == user.name and is_same_domain:
                 return True
         if not uri.user or not self._is_in_user_realm(request, user, uri):
             # no user owns a bare domain, and the `uri` table has no names of other domains
@@ -514,16 +520,18 @@ class Authentication(Feature):
 
 def _supports_only_md5(message: Message) -> bool:
     """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
-    agent = message.header(USER_AGENT) or b""
-    return agent.startswith((b"baresip", b"PJSUA")) and bool(MD5_ONLY_USER_AGENTS.match(agent))
+    user_agent = message.header(USER_AGENT) or b""
+    return user_agent.startswith((b"baresip", b"PJSUA")) and bool(
+        MD5_ONLY_USER_AGENTS.match(user_agent)
+    )
 
 
 def _user_part_equals(user: bytes, name: bytes) -> bool:
     """Return True if a URI's user part equals `name`, ignoring escaping (RFC 3261 §19.1.4)."""
-    plain = unescape_user(user)
-    if plain == name and b"%" not in name:
+    unescaped = unescape_user(user)
+    if unescaped == name and b"%" not in name:
         return True
-    return plain == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
+    return unescaped == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
 def _uri_user_must_own(request: ServerRequest, as_registrar: bool) -> Uri:
@@ -574,7 +582,7 @@ async def authorize(
     if credentials is None or not auth.is_acceptable_digest(request, credentials):
         request_credentials(request, auth, domain, as_registrar, check_user)
         return None
-    asked_in, realm = realm, credentials.realm
+    expected_realm, realm = realm, credentials.realm
     issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)
     if issued_ms == 0:
         auth.challenge(request, as_registrar, realm, False)
@@ -593,20 +601,20 @@ async def authorize(
     if user is None:
         if not _is_replied_or_handed_off(request):
             worker.counters.add(AUTH_WRONG, 1)
-            auth.rechallenge(request, credentials, as_registrar, asked_in)
+            auth.rechallenge(request, credentials, as_registrar, expected_realm)
         return None
-    used = 1 if is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
-    if used < 0:
+    nonce_verdict = 1 if is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
+    if nonce_verdict < 0:
         _reply_auth_unavailable(request)
         return None
-    if not used:
+    if not nonce_verdict:
         worker.counters.add(AUTH_REPLAYS, 1)
         auth.challenge(request, as_registrar, realm, True)
         return None
     # an anonymous caller has no address to own
     local_only = as_registrar or not is_anonymous_uri(uri)
-    foreign = check_user and local_only and not auth.is_uri_of_user(request, user, uri)
-    if foreign and not await _require_alias_owner(request, auth, user, uri):
+    is_foreign = check_user and local_only and not auth.is_uri_of_user(request, user, uri)
+    if is_foreign and not await _require_alias_owner(request, auth, user, uri):
         return None
     worker.counters.add(AUTH_ACCEPTED, 1)
     if request.method != "REGISTER":
@@ -666,21 +674,21 @@ async def _authenticate_user(
     """
     realm = credentials.realm
     query: SubscriberQuery | None = auth.subscriber_query(credentials.username, realm, domain)
-    tried = 0
+    attempt = 0
     while query is not None:
-        answer = None if refresh else auth.user_lookup.get_cached(query)
-        if answer is None:
+        result = None if refresh else auth.user_lookup.get_cached(query)
+        if result is None:
             if not request.ensure_transaction():
                 return None
-            answer = await auth.user_lookup.lookup(query, refresh)
-            if answer is None:
+            result = await auth.user_lookup.lookup(query, refresh)
+            if result is None:
                 _reply_auth_unavailable(request)
                 return None
-        if auth.verify_response(request, credentials, answer):
+        if auth.verify_response(request, credentials, result):
             return User(query.username, realm, query.domain)
-        tried += 1
-        found = answer.state == RESULT_FOUND and not query.full_name
-        query = None if found else auth.next_subscriber_query(credentials, domain, tried)
+        attempt += 1
+        is_found = result.state == RESULT_FOUND and not query.full_name
+        query = None if is_found else auth.next_subscriber_query(credentials, domain, attempt)
     return None
 
 

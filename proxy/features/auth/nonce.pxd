@@ -6,13 +6,13 @@ from proxy.sip.grammar cimport slice_bytes, word_at
 
 cdef extern from *:
     """
-    static inline unsigned long long folded(unsigned long long a, unsigned long long b)
+    static inline unsigned long long fold_multiply(unsigned long long a, unsigned long long b)
     {
         unsigned __int128 product = (unsigned __int128)a * b;
         return (unsigned long long)(product >> 64) ^ (unsigned long long)product;
     }
     """
-    unsigned long long folded(unsigned long long a, unsigned long long b) noexcept
+    unsigned long long fold_multiply(unsigned long long a, unsigned long long b) noexcept
 
 cdef Py_ssize_t _NONCE_BYTES
 cdef long long _MAX_CLOCK_SKEW_MS
@@ -38,12 +38,12 @@ cdef class DigestNonceIssuer:
     cpdef long long verified_issue_time_ms(
         self, bytes nonce, bytes realm, int algorithm, bytes source
     ) except? 0
-    @cython.locals(p="const unsigned char *", whole=Py_ssize_t, offset=Py_ssize_t,
-                   mark="unsigned long long")
+    @cython.locals(p="const unsigned char *", aligned_size=Py_ssize_t, offset=Py_ssize_t,
+                   hash_value="unsigned long long")
     cpdef unsigned long long retransmission_hash(self, bytes data, bytes hostport) except? 0
     cpdef bint is_tracked_locally(self, bytes nonce) except *
     cpdef bint is_fresh(self, long long issued_ms, long long now_ms) except *
-    @cython.locals(bound=bytes)
+    @cython.locals(signed_data=bytes)
     cdef unsigned long long _mac(
         self, bytes time_and_serial, bytes realm, int algorithm, bytes source
     ) except? 0

@@ -29,7 +29,7 @@ if not cython.compiled:
     from proxy.core.signing.signer import matches_hex16
     from proxy.sip.grammar import slice_bytes, word_at
 
-    def folded(a: int, b: int) -> int:
+    def fold_multiply(a: int, b: int) -> int:
         """Multiply two 64-bit numbers and XOR the two halves of the 128-bit product."""
         return (a * b >> 64) ^ (a * b & 0xFFFFFFFFFFFFFFFF)
 
@@ -111,22 +111,24 @@ class DigestNonceIssuer:
         body.
         """
         p = data
-        whole = len(data) & -16
-        mark = self.siphash_key0
+        aligned_size = len(data) & -16
+        hash_value = self.siphash_key0
         # a sixth of the cost of SipHash; the value is never exposed
-        for offset in range(0, whole, 16):
-            mark = folded(mark ^ word_at(p, offset), self.siphash_key1 ^ word_at(p, offset + 8))
+        for offset in range(0, aligned_size, 16):
+            hash_value = fold_multiply(
+                hash_value ^ word_at(p, offset), self.siphash_key1 ^ word_at(p, offset + 8)
+            )
         _mac_hasher.reset_with_key(self.siphash_key0, self.siphash_key1, True)
-        _mac_hasher.add_number(mark)
-        _mac_hasher.add_bytes(slice_bytes(data, whole, len(data)))
+        _mac_hasher.add_number(hash_value)
+        _mac_hasher.add_bytes(slice_bytes(data, aligned_size, len(data)))
         _mac_hasher.add_bytes(hostport)
         return _mac_hasher.finalize()
 
     def _mac(self, time_and_serial: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
-        bound = time_and_serial + b"\0" + realm
+        signed_data = time_and_serial + b"\0" + realm
         if self.binds_nonce_to_source:
-            bound += b"\0" + source
-        return siphash(self.siphash_key1, self.siphash_key0, algorithm, bound)
+            signed_data += b"\0" + source
+        return siphash(self.siphash_key1, self.siphash_key0, algorithm, signed_data)
 
 
 def nonce_serial(nonce: bytes) -> int:

@@ -123,9 +123,9 @@ class UserCache:
         Return True if this process should send the query, and False if another is already running
         it.
         """
-        is_open = cached_result.result_received_at < cached_result.last_query_sent_at
+        is_query_pending = cached_result.result_received_at < cached_result.last_query_sent_at
         if now < cached_result.last_query_sent_at + _QUERY_RETRY_SECONDS and (
-            is_open or self.is_fresh(cached_result, now)
+            is_query_pending or self.is_fresh(cached_result, now)
         ):
             return False
         if cached_result.state != _RESULT_FOUND and self._is_negative_cache_full(now):
@@ -194,5 +194,5 @@ class UserCache:
         else:
             expires_at = max(fetched_at + self.negative_ttl, queried_at + _QUERY_RETRY_SECONDS)
             self._negative_result_count += 1
-        units = 0 if state == _RESULT_FOUND else 1
-        return self.table.commit(key, commit_stamp, head + body, expires_at, units)
+        gauge_value = 0 if state == _RESULT_FOUND else 1
+        return self.table.commit(key, commit_stamp, head + body, expires_at, gauge_value)

@@ -38,13 +38,13 @@ def encode(
 
 def pack_ha1s(columns: tuple[bytes | None, bytes | None, bytes | None]) -> bytes:
     """Pack HA1 columns into a cache record; a malformed hash counts as absent."""
-    present = 0
+    present_mask = 0
     pieces: list[bytes] = []
     for kind, size in enumerate(_HA1_SIZES):
         raw = _decode_ha1(columns[kind], size)
-        present |= (raw is not None) << kind
+        present_mask |= (raw is not None) << kind
         pieces.append(raw or bytes(size))
-    return bytes((present,)) + b"".join(pieces)
+    return bytes((present_mask,)) + b"".join(pieces)
 
 
 def _decode_ha1(column: bytes | None, size: int) -> bytes | None:

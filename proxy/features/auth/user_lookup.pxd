@@ -28,7 +28,7 @@ cdef class UserLookup:
     cdef long long forced_refresh_second
     cdef int forced_refresh_count
 
-    @cython.locals(now="long long", answer=CachedResult)
+    @cython.locals(now="long long", result=CachedResult)
     cpdef CachedResult get_cached(self, UserQuery query)
     cpdef _query_unless_in_progress(self, UserQuery query, CachedResult cached_result)
     cpdef bint _try_reserve_query(self, bytes key) except *

@@ -114,19 +114,19 @@ class UserLookup:
     def get_cached(self, query: UserQuery) -> CachedResult | None:
         """Return a usable cached result without waiting, or None if a query is needed."""
         now = self.worker.wall
-        answer = self.cache.get_result(query.cache_key)
-        if self.cache.is_fresh(answer, now):
+        result = self.cache.get_result(query.cache_key)
+        if self.cache.is_fresh(result, now):
             if (
-                self.cache.needs_refresh(answer, now)
+                self.cache.needs_refresh(result, now)
                 and self.worker.now >= self.queries_paused_until
             ):
-                self._query_unless_in_progress(query, answer)
-            return answer
-        if self.is_db_down and self.cache.is_usable_while_db_down(answer, now):
+                self._query_unless_in_progress(query, result)
+            return result
+        if self.is_db_down and self.cache.is_usable_while_db_down(result, now):
             if self.worker.now >= self.queries_paused_until:
                 self.mark_db_down()  # extend the pause: one background query probes the database
-                self._query_unless_in_progress(query, answer)
-            return answer
+                self._query_unless_in_progress(query, result)
+            return result
         return None
 
     def allow_early_refresh(self, cached_result: CachedResult) -> bool:
@@ -138,12 +138,12 @@ class UserLookup:
         """
         now = self.worker.wall
         # UNKNOWN: the cache was full
-        heard = (
+        last_query_at = (
             cached_result.last_query_sent_at
             if cached_result.state == RESULT_PENDING
             else cached_result.result_received_at
         )
-        if now < heard + QUERY_RETRY_SECONDS:
+        if now < last_query_at + QUERY_RETRY_SECONDS:
             return False
         if now != self.forced_refresh_second:
             self.forced_refresh_second = now
@@ -157,22 +157,24 @@ class UserLookup:
 
         With `refresh`, a cached result that is more than a few seconds old is not accepted.
         """
-        answer = self.get_cached(query)
-        is_old = (
+        result = self.get_cached(query)
+        is_outdated = (
             refresh
-            and answer is not None
-            and self.worker.wall >= answer.result_received_at + QUERY_RETRY_SECONDS
+            and result is not None
+            and self.worker.wall >= result.result_received_at + QUERY_RETRY_SECONDS
         )
-        if answer is not None and not is_old:
-            return answer
+        if result is not None and not is_outdated:
+            return result
         if self.worker.now >= self.queries_paused_until:
-            answer = await self.wait_for_result(query)
-            if answer is not None:
-                return answer
-        answer, now = self.cache.get_result(query.cache_key), self.worker.wall
+            result = await self.wait_for_result(query)
+            if result is not None:
+                return result
+        result, now = self.cache.get_result(query.cache_key), self.worker.wall
         # Use another worker's result whose notification was lost, or else a stale result.
-        known = self.cache.is_fresh(answer, now) or self.cache.is_usable_while_db_down(answer, now)
-        return answer if known else None
+        is_usable = self.cache.is_fresh(result, now) or self.cache.is_usable_while_db_down(
+            result, now
+        )
+        return result if is_usable else None
 
     async def wait_for_result(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
         """Wait for the result of a user query, whichever worker runs it; None on failure or
@@ -182,8 +184,8 @@ class UserLookup:
         notification arrives, that worker has crashed, and this worker runs the query itself.
         """
         key = query.cache_key
-        waiting = self.waiters_by_cache_key.get(key)
-        if waiting is not None and len(waiting) >= MAX_WAITERS_PER_QUERY:
+        waiters = self.waiters_by_cache_key.get(key)
+        if waiters is not None and len(waiters) >= MAX_WAITERS_PER_QUERY:
             return None
         pending = Pending()
         if not self.worker.pending_operations.start_operation(
@@ -191,40 +193,40 @@ class UserLookup:
         ):
             return None
         self.worker.counters.add(AUTH_WAITS, 1)
-        if waiting is None:
-            waiting = self.waiters_by_cache_key[key] = []
-        waiting.append(pending)
+        if waiters is None:
+            waiters = self.waiters_by_cache_key[key] = []
+        waiters.append(pending)
         if key not in self.keys_queried_by_this_worker and (
             refresh or self._try_reserve_query(key)
         ):
             self.keys_queried_by_this_worker.add(key)
             self._start_query(query)
-        is_asked = key in self.keys_queried_by_this_worker
-        if not is_asked:
-            known = self.cache.get_result(key)
+        is_queried = key in self.keys_queried_by_this_worker
+        if not is_queried:
+            cached = self.cache.get_result(key)
             # Storage may just have cached the result by preloading, which sends no notification.
-            if known.result_received_at >= known.last_query_sent_at and self.cache.is_fresh(
-                known, self.worker.wall
+            if cached.result_received_at >= cached.last_query_sent_at and self.cache.is_fresh(
+                cached, self.worker.wall
             ):
-                self._resume_waiters(key, known)
+                self._resume_waiters(key, cached)
         result = await pending
         # timed out; otherwise `_resume_waiters` has removed the list
-        if self.waiters_by_cache_key.get(key) is waiting:
-            waiting.remove(pending)
-            if not waiting:
+        if self.waiters_by_cache_key.get(key) is waiters:
+            waiters.remove(pending)
+            if not waiters:
                 del self.waiters_by_cache_key[key]
                 self.keys_queried_by_this_worker.discard(key)
-        if result is TIMED_OUT and not is_asked:
-            known = self.cache.get_result(key)  # perhaps only the notification was lost
-            if self.cache.is_fresh(known, self.worker.wall):
-                return known
+        if result is TIMED_OUT and not is_queried:
+            cached = self.cache.get_result(key)  # perhaps only the notification was lost
+            if self.cache.is_fresh(cached, self.worker.wall):
+                return cached
             return await self.wait_for_result(query, True)
         if result is TIMED_OUT and not self.has_db_responded_recently():
             self.mark_db_down()
             # otherwise each worker would wait for its own timeout
             self.notify_workers(bytes((RESULT_PENDING,)) + key)
-        answer: CachedResult | None = result or None
-        return answer
+        lookup_result: CachedResult | None = result or None
+        return lookup_result
 
     def _query_unless_in_progress(self, query: UserQuery, cached_result: CachedResult) -> None:
         """Start a query unless another process on this node is already running it."""
@@ -281,9 +283,9 @@ class UserLookup:
         if state == RESULT_NOT_FOUND:
             self._resume_waiters(key, make_cached_result(RESULT_NOT_FOUND, b"", self.worker.wall))
         elif key in self.waiters_by_cache_key:
-            answer = self.cache.get_result(key)
+            result = self.cache.get_result(key)
             self._resume_waiters(
-                key, answer if self.cache.is_fresh(answer, self.worker.wall) else None
+                key, result if self.cache.is_fresh(result, self.worker.wall) else None
             )
 
     def has_db_responded_recently(self) -> bool:

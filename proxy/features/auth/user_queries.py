@@ -73,14 +73,14 @@ class SubscriberQuery(UserQuery):
 
     def encode_result_rows(self, rows: ResultRows) -> bytes | None:
         """Encode the user's HA1 values. Unlike the database, match the name case-sensitively."""
-        found = [row for row in rows if row[0] == self.username]
-        if not found:
+        user_rows = [row for row in rows if row[0] == self.username]
+        if not user_rows:
             return None
         # Without `use_domain` several rows may match: prefer the requested domain.
-        named = (
-            row for row in found if normalize_domain(row[_DOMAIN_COLUMN] or b"") == self.domain
+        domain_rows = (
+            row for row in user_rows if normalize_domain(row[_DOMAIN_COLUMN] or b"") == self.domain
         )
-        row = next(named, found[0])
+        row = next(domain_rows, user_rows[0])
         hashes = [*row[_HA1B_COLUMN if self.full_name else _FIRST_HA1_COLUMN :], None, None, None]
         columns = (hashes[0], hashes[1], hashes[2])
         name = self.full_name or self.username

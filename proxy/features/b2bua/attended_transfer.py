@@ -52,15 +52,15 @@ def find_consultation_call(
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
     or cannot be used for the transfer.
     """
-    call_id, to_tag, other = parse_internal_replaces(bridge_manager.worker.signer, replaces)
-    own = normalize_contact(remote_target(refer))
-    asked_in = bridge_manager.tracker.match_dialog(refer)
-    for caller_tag, callee_tag in ((other, to_tag), (to_tag, other)):
+    call_id, to_tag, from_tag = parse_internal_replaces(bridge_manager.worker.signer, replaces)
+    transferor_contact = normalize_contact(remote_target(refer))
+    refer_dialog = bridge_manager.tracker.match_dialog(refer)
+    for caller_tag, callee_tag in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = bridge_manager.load_dialog(dialog_key(call_id, caller_tag))
         if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
             continue
         # a call cannot be bridged with itself
-        if asked_in is not None and asked_in.key == dialog.key:
+        if refer_dialog is not None and refer_dialog.key == dialog.key:
             return None
         record = dialog.record()
         leg = record.find_callee(callee_tag)
@@ -72,8 +72,10 @@ def find_consultation_call(
         ):
             return None
         contacts = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
-        if own in contacts:
-            return CallEndpoint(dialog.key, dialog.did, callee_tag, own == contacts[0]), record
+        if transferor_contact in contacts:
+            return CallEndpoint(
+                dialog.key, dialog.did, callee_tag, transferor_contact == contacts[0]
+            ), record
     return None
 
 
@@ -106,9 +108,9 @@ def request_target_offer(
     `offer` is the transferee's SDP, for a target that makes no usable offer itself.
     Return False if that call has ended or is used by another transfer.
     """
-    other = bridge_manager.load_dialog(transfer_state.target_call_key)
+    target_call = bridge_manager.load_dialog(transfer_state.target_call_key)
 
-    def ask(record: DialogRecord) -> bool:
+    def store_offer_request(record: DialogRecord) -> bool:
         if record.bridge_state or (
             record.transfer_state
             and TransferState.decode(record.transfer_state).target_call_key != key
@@ -139,7 +141,11 @@ def request_target_offer(
             bridge_manager.store_transfer_and_next_check(record, previous_state)
         return True
 
-    if other is None or not other.is_live or not other.edit_record(ask):
+    if (
+        target_call is None
+        or not target_call.is_live
+        or not target_call.edit_record(store_offer_request)
+    ):
         return False
     bridge_manager.notify_owning_worker(transfer_state.target_call_key)
     return True
@@ -199,7 +205,7 @@ class TargetOfferReinvite(Reinvite):
         The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
         the transfer.
         """
-        dialog, reply, self.on_sdp = self.transfer.load_dialog(), self.final_response, ignore_sdp
+        dialog, response, self.on_sdp = self.transfer.load_dialog(), self.final_response, ignore_sdp
         if self.bridge_manager.target_offer_reinvites.get(self.recipient.dialog_key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
@@ -209,30 +215,30 @@ class TargetOfferReinvite(Reinvite):
             self.response_lacks_offer or self._is_target_still_on_hold(raw_sdp)
         ) and self._retry_with_offer():
             return
-        elif offer and dialog is not None and reply is not None:
+        elif offer and dialog is not None and response is not None:
             if self._is_target_still_on_hold(raw_sdp):
-                reply = with_sdp(reply, SDP_DIRECTION_PATTERN.sub(b"", raw_sdp))
+                response = with_sdp(response, SDP_DIRECTION_PATTERN.sub(b"", raw_sdp))
             report_to_transfer = self._report_to_transfer
             rewrite_sdp_for_leg(
                 self.transfer.worker,
                 dialog,
-                reply,
-                lambda seen: report_to_transfer(extract_sdp(seen), b""),
+                response,
+                lambda rewritten: report_to_transfer(extract_sdp(rewritten), b""),
             )
-        elif reply is None:
+        elif response is None:
             self._report_to_transfer(b"", b"408 Refused")
         else:
             self._report_to_transfer(
-                b"", b"488 No Offer" if reply.status < 300 else b"%d Refused" % reply.status
+                b"", b"488 No Offer" if response.status < 300 else b"%d Refused" % response.status
             )
 
     def _is_target_still_on_hold(self, offer: bytes) -> bool:
         """Return True if the transfer target's SDP offer shows that it still considers itself on
         hold.
         """
-        found = self.bridge_manager.find_party(self.recipient)
-        if found is None or (
-            not self.recipient.is_caller and is_leg_answered_by_server(found.record, found.leg)
+        party = self.bridge_manager.find_party(self.recipient)
+        if party is None or (
+            not self.recipient.is_caller and is_leg_answered_by_server(party.record, party.leg)
         ):
             return False
         return is_hold_offer(offer)
@@ -244,8 +250,8 @@ class TargetOfferReinvite(Reinvite):
         Return False if that SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        found = self.bridge_manager.find_party(self.recipient)
-        if transfer_state is None or found is None or not transfer_state.transferee_updated_sdp:
+        party = self.bridge_manager.find_party(self.recipient)
+        if transfer_state is None or party is None or not transfer_state.transferee_updated_sdp:
             return False
         if self.received_sdp:
             self.send_ack(inactive_sdp(self.received_sdp))
@@ -263,10 +269,10 @@ class TargetOfferReinvite(Reinvite):
         self.bridge_manager.target_offer_reinvites.pop(self.recipient.dialog_key, None)
         dialog = self.transfer.load_dialog()
         if transfer_state.sends_offer_to_target:  # the target must stop sending to the transferee
-            held = inactive_sdp(transfer_state.transferee_updated_sdp)
+            hold_sdp = inactive_sdp(transfer_state.transferee_updated_sdp)
             if transfer_state.transferee_sdp:
                 Reinvite(
-                    self.transfer, self.recipient, "transferor_hold_cseq", held, ignore_sdp
+                    self.transfer, self.recipient, "transferor_hold_cseq", hold_sdp, ignore_sdp
                 ).send_reinvite()
         elif transfer_state.transferee_sdp:
             self.cseq = transfer_state.transferee_reinvite_cseq
@@ -285,31 +291,31 @@ class TargetOfferReinvite(Reinvite):
         notified.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        asking = (
+        transfer_call = (
             None
             if transfer_state is None
             else self.bridge_manager.load_dialog(transfer_state.target_call_key)
         )
-        if transfer_state is None or asking is None:
+        if transfer_state is None or transfer_call is None:
             return
 
-        def note(record: DialogRecord) -> bool:
-            wanted = (
+        def store_result(record: DialogRecord) -> bool:
+            stored_state = (
                 TransferState.decode(record.transfer_state)
                 if record.transfer_state
                 else TransferState()
             )
             if (
-                wanted.step != STEP_AWAITING_TARGET_OFFER
-                or wanted.sdp_renegotiation_count != self.sdp_renegotiation_count
+                stored_state.step != STEP_AWAITING_TARGET_OFFER
+                or stored_state.sdp_renegotiation_count != self.sdp_renegotiation_count
             ):
                 return False
-            wanted.sdp_offered_to_target = self.offer
-            wanted.target_sdp, wanted.failure_reason = offer, outcome
-            store_transfer_state(record, wanted)
+            stored_state.sdp_offered_to_target = self.offer
+            stored_state.target_sdp, stored_state.failure_reason = offer, outcome
+            store_transfer_state(record, stored_state)
             return True
 
-        if asking.edit_record(note):
+        if transfer_call.edit_record(store_result):
             self.bridge_manager.notify_owning_worker(transfer_state.target_call_key)
 
 
@@ -323,19 +329,22 @@ def restore_consultation_call(
     if dialog is None:
         return
 
-    def close(record: DialogRecord) -> bool:
-        asked = (
+    def store_failure(record: DialogRecord) -> bool:
+        stored_state = (
             TransferState.decode(record.transfer_state)
             if record.transfer_state
             else TransferState()
         )
-        asked.failure_reason, asked.transferee_sdp = status, inactive_sdp(transfer_state.target_sdp)
+        stored_state.failure_reason, stored_state.transferee_sdp = (
+            status,
+            inactive_sdp(transfer_state.target_sdp),
+        )
         return (
-            asked.step == STEP_REQUESTING_SDP_OFFER
-            and bridge_manager.store_transfer_and_next_check(record, asked)
+            stored_state.step == STEP_REQUESTING_SDP_OFFER
+            and bridge_manager.store_transfer_and_next_check(record, stored_state)
         )
 
-    if dialog.edit_record(close):
+    if dialog.edit_record(store_failure):
         bridge_manager.notify_owning_worker(transfer_state.target_call_key)
     else:
         _release_transfer_target(bridge_manager, dialog)
@@ -347,8 +356,10 @@ def _release_transfer_target(bridge_manager: BridgedCalls, dialog: Dialog) -> No
     The target's call continues as before. If that call was made only to retrieve a parked call, it
     is ended.
     """
-    parked = read_parking_state(dialog.encoded_record)
-    if parked is not None and parked.retrieved_call_key:  # the server was its only peer
+    parking_state = read_parking_state(dialog.encoded_record)
+    if (
+        parking_state is not None and parking_state.retrieved_call_key
+    ):  # the server was its only peer
         bridge_manager.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 

@@ -159,10 +159,10 @@ class BridgedCalls:
 
     def build_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
         """Build the ACK for a party's 2xx; return None if there is nothing to send."""
-        found, to_caller = self.find_party(call_end), call_end.is_caller
-        if found is None:
+        party, to_caller = self.find_party(call_end), call_end.is_caller
+        if party is None:
             return None
-        dialog, record, leg = found
+        dialog, record, leg = party
         store_sent_sdp(dialog, call_end, body)
         if not to_caller and is_leg_answered_by_server(record, leg):
             self.local_uas.on_generated_request(record, leg, "ACK", cseq, body)
@@ -201,29 +201,29 @@ class BridgedCalls:
         If the 2xx has an offer, the ACK must still carry an `sdp_answer` (RFC 3261 §13.2.2.4).
         """
         end = CallEndpoint(key, b"", tag, False)
-        found = self.find_party(end)
-        if found is None:
+        party = self.find_party(end)
+        if party is None:
             return None
-        dialog, record, leg = found
+        dialog, record, leg = party
         ack = self.send_ack(end, last_sent_cseq(leg, False), sdp_answer)
         legs = [callee for callee in record.callees if callee.is_confirmed and callee is not leg]
         if not legs:
             self.in_dialog_sender.end_call(dialog, EndReason.DOWNSTREAM_BYE)
             return ack
-        taken = [0]
+        allocated_cseq = [0]
 
-        def close(record: DialogRecord) -> bool:
+        def end_leg(record: DialogRecord) -> bool:
             leg = record.find_callee(tag)
             if leg is None:
                 return False
-            taken[0] = allocate_cseq(leg, False)
+            allocated_cseq[0] = allocate_cseq(leg, False)
             leg.state, leg.ended_at_ms = DialogState.DELETED, self.worker.wall_ms
             leg.end_reason = EndReason.DOWNSTREAM_BYE
             return True
 
-        if dialog.edit_record(close):
+        if dialog.edit_record(end_leg):
             self.in_dialog_sender.send_in_dialog_request(
-                record, leg, False, "BYE", taken[0], ignore_status, RequestContent()
+                record, leg, False, "BYE", allocated_cseq[0], ignore_status, RequestContent()
             )
         return ack
 

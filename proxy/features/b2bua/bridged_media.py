@@ -57,8 +57,11 @@ def rewrite_sdp_for_leg(
     """
     store_media_relay_sdp_origins(dialog)
     if message.is_request:
-        source, receiver = _connecting_dialog(worker, dialog), _receiver_address(dialog, message)
-        _pass_through_relay(worker, dialog, message, callback, source, receiver)
+        source_dialog, receiver = (
+            _connecting_dialog(worker, dialog),
+            _receiver_address(dialog, message),
+        )
+        _pass_through_relay(worker, dialog, message, callback, source_dialog, receiver)
     else:
         _pass_through_relay(worker, dialog, message, callback, None)
 
@@ -91,8 +94,8 @@ def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     for item in (dialog, bridge_manager.find_bridged_dialog(dialog)):
         transfer_state = None if item is None else read_transfer_state(item.encoded_record)
         if transfer_state is not None and transfer_state.step in SDP_EXCHANGE_TRANSFER_STEPS:
-            found: Dialog | None = bridge_manager.load_dialog(transfer_state.target_call_key)
-            return found and (bridge_manager.find_bridged_dialog(found) or found)
+            target_call: Dialog | None = bridge_manager.load_dialog(transfer_state.target_call_key)
+            return target_call and (bridge_manager.find_bridged_dialog(target_call) or target_call)
     return None
 
 
@@ -101,17 +104,21 @@ def _pass_through_relay(
     dialog: Dialog,
     message: Message,
     callback: MessageCallback,
-    source: Dialog | None,
+    source_dialog: Dialog | None,
     receiver: Address | None = None,
 ) -> None:
     """Rewrite a message's SDP at a call's media relay, if any, and pass the result to `callback`.
 
-    If the SDP comes from a party in another call, `source` is that call's dialog.
+    If the SDP comes from a party in another call, `source_dialog` is that call's dialog.
     """
     media = worker.features.get(MediaAnchor) if has_media_relay(dialog) else None
-    is_exact = source is not None and has_media_relay(source)
+    is_exact = source_dialog is not None and has_media_relay(source_dialog)
     if media is None or not media.rewrite_sdp(
-        dialog, message, lambda seen: callback(seen or message), receiver, is_exact=is_exact
+        dialog,
+        message,
+        lambda rewritten: callback(rewritten or message),
+        receiver,
+        is_exact=is_exact,
     ):
         callback(message)
 
@@ -155,23 +162,35 @@ class BridgedSdpRewriter:
                     self.media_anchor.rewrite_sdp(item, _with_dialog_tags(item, message), callback)
             return False
         worker = self.media_anchor.worker
-        first, last = (
+        first_dialog, last_dialog = (
             (self.sender_dialog, self.receiver_dialog)
             if message.is_request
             else (self.receiver_dialog, self.sender_dialog)
         )
 
-        def finish(seen: Message) -> None:
-            callback(with_sdp(message, extract_sdp(seen)))
+        def finish(rewritten: Message) -> None:
+            callback(with_sdp(message, extract_sdp(rewritten)))
 
-        def pass_on(seen: Message) -> None:
+        def pass_to_last_relay(rewritten: Message) -> None:
             _pass_through_relay(
-                worker, last, _with_dialog_tags(last, seen), finish, first, receiver
+                worker,
+                last_dialog,
+                _with_dialog_tags(last_dialog, rewritten),
+                finish,
+                first_dialog,
+                receiver,
             )
 
         # only the last relay faces the receiver
-        behind = None if has_media_relay(last) else receiver
-        _pass_through_relay(worker, first, _with_dialog_tags(first, message), pass_on, None, behind)
+        first_receiver = None if has_media_relay(last_dialog) else receiver
+        _pass_through_relay(
+            worker,
+            first_dialog,
+            _with_dialog_tags(first_dialog, message),
+            pass_to_last_relay,
+            None,
+            first_receiver,
+        )
         return True
 
     def roll_back_offer(self, dialog: Dialog, request: Message) -> None:

@@ -138,12 +138,12 @@ class BridgeManager(BridgedCalls):
             return _on_unbridged_callee_request(dialog, relay.message)
         if method == "BYE":
             return self._on_bye(relay.message, dialog, transfer_state)
-        ours = self.local_callee_dialog(dialog)
-        if ours is not None:
-            return self.local_uas.on_in_dialog_request(relay, dialog, ours)
+        local_dialog = self.local_callee_dialog(dialog)
+        if local_dialog is not None:
+            return self.local_uas.on_in_dialog_request(relay, dialog, local_dialog)
         partner = self.find_bridged_dialog(dialog)
         if partner is None:
-            is_moving = transfer_state is not None and (
+            is_renegotiating = transfer_state is not None and (
                 transfer_state.step in SDP_RENEGOTIATION_STEPS
                 or transfer_state.moh_reinvite_cseq > 0
                 or transfer_state.interim_ack_cseq > 0
@@ -152,12 +152,14 @@ class BridgeManager(BridgedCalls):
             if method in SESSION_UPDATE_METHODS and any(
                 transfer.yield_to_target_reinvite(dialog.key) for transfer in transfers
             ):
-                found = self.tracker.match_dialog(relay.message)
-                return 481 if found is None else self.on_in_dialog_request(relay, found)
-            is_alone = bridge is not None or (
+                match = self.tracker.match_dialog(relay.message)
+                return 481 if match is None else self.on_in_dialog_request(relay, match)
+            has_no_other_party = bridge is not None or (
                 transfer_state is not None and transfer_state.has_transferor_left > 0
             )
-            if dialog.is_live and (is_alone or (is_moving and method in SESSION_UPDATE_METHODS)):
+            if dialog.is_live and (
+                has_no_other_party or (is_renegotiating and method in SESSION_UPDATE_METHODS)
+            ):
                 # 491 does not end the dialog (RFC 5057 §5.1)
                 return 200 if method in METHODS_ACCEPTED_LOCALLY else 491
             return VERDICT_FORWARD_IN_SAME_DIALOG
@@ -184,15 +186,15 @@ class BridgeManager(BridgedCalls):
         transferor, and a parked caller may be recalled. The result is as for
         `on_in_dialog_request`.
         """
-        parked = (
+        parking_state = (
             None
             if transfer_state is not None or dialog.from_caller
             else read_parking_state(dialog.encoded_record)
         )
         if (
-            parked is not None
-            and not parked.local_to_tag
-            and start_parking_recall(self, dialog, parked)
+            parking_state is not None
+            and not parking_state.local_to_tag
+            and start_parking_recall(self, dialog, parking_state)
         ):
             self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
             return 200
@@ -201,11 +203,11 @@ class BridgeManager(BridgedCalls):
             STEP_AWAITING_TARGET_OFFER,
             *SDP_RENEGOTIATION_STEPS,
         ):
-            has_asked = bool(transfer_state.transferor_is_caller) == dialog.from_caller
-            if has_asked and not transfer_state.cancel_on_hangup:
+            is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
+            if is_transferor and not transfer_state.cancel_on_hangup:
                 self.get_or_create_transfer(dialog.key).on_transferor_hung_up()
                 return 200
-            if has_asked:  # the transferor needs no final NOTIFY
+            if is_transferor:  # the transferor needs no final NOTIFY
                 self.get_or_create_transfer(dialog.key).set_stored_state_fields(suppress_notify=1)
             self.get_or_create_transfer(dialog.key).cancel()
         elif transfer_state is not None and _is_bye_of_recallable_transferor(
@@ -215,8 +217,12 @@ class BridgeManager(BridgedCalls):
             return 200
         elif transfer_state is not None:
             self.get_or_create_transfer(dialog.key).end_music_on_hold()
-        is_open = read_bridge(dialog.encoded_record) is not None or has_local_callee(dialog)
-        if not is_open and (transfer_state is None or not transfer_state.has_transferor_left):
+        is_bridged_or_parked = read_bridge(dialog.encoded_record) is not None or has_local_callee(
+            dialog
+        )
+        if not is_bridged_or_parked and (
+            transfer_state is None or not transfer_state.has_transferor_left
+        ):
             return VERDICT_FORWARD_IN_SAME_DIALOG
         partner = self._mark_other_leg_ended(dialog, headers=_reason_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
@@ -244,12 +250,12 @@ class BridgeManager(BridgedCalls):
             return None
         end_reason, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
 
-        def end(record: DialogRecord) -> bool:
+        def mark_ended(record: DialogRecord) -> bool:
             if headers:
                 record.variables.setdefault(BYE_HEADERS_VARIABLE, headers)
             return mark_byes_pending(record, end_reason, wall)
 
-        partner.edit_record(end)
+        partner.edit_record(mark_ended)
         return partner
 
     def local_callee_dialog(self, dialog: Dialog) -> Dialog | None:
@@ -258,22 +264,22 @@ class BridgeManager(BridgedCalls):
 
         That may be `dialog` or the dialog bridged to it. The result is None if it is neither.
         """
-        found = (
+        candidates = (
             item
             for item in (dialog, self.find_bridged_dialog(dialog))
             if item and has_local_callee(item)
         )
-        return next(found, None)
+        return next(candidates, None)
 
     def consume_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
         """Absorb an ACK or CANCEL if the server itself is the callee, as for a parked call.
 
         Return True in that case, and False if the request must be forwarded.
         """
-        ours = self.local_callee_dialog(dialog)
-        if ours is not None and relay.message.method == "ACK":
-            self.local_uas.on_ack(relay.message, ours)
-        return ours is not None
+        local_dialog = self.local_callee_dialog(dialog)
+        if local_dialog is not None and relay.message.method == "ACK":
+            self.local_uas.on_ack(relay.message, local_dialog)
+        return local_dialog is not None
 
     def bridge_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
         """Rewrite an ACK or CANCEL so that it is forwarded in the other dialog of a bridged call.
@@ -301,8 +307,8 @@ class BridgeManager(BridgedCalls):
         relay.drops_last_route_value = True  # the existing Route headers are replaced
         relay.loop_hash = -1
         relay.flow_tokens = b""
-        side = record.caller if not partner.from_caller else leg
-        relay.outgoing_listener = self.worker.identity.listener_by_socket.get(side.socket, -1)
+        party = record.caller if not partner.from_caller else leg
+        relay.outgoing_listener = self.worker.identity.listener_by_socket.get(party.socket, -1)
         relay.dialog = partner
         if (
             relay.topology_hiding is None
@@ -329,13 +335,17 @@ class BridgeManager(BridgedCalls):
         if partner is None or bridge is None or bool(bridge.has_caller_left) != dialog.from_caller:
             return None
         record = partner.record()
-        asked_by_caller = not partner.from_caller
+        from_caller = not partner.from_caller
         leg = record.find_callee(current_callee_tag(partner)) or Leg()
-        other, own = from_and_to_values(record, leg, asked_by_caller)
-        number = original_cseq(
+        recipient, sender = from_and_to_values(record, leg, from_caller)
+        cseq = original_cseq(
             dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
         )
-        values = {FROM: own, TO: other, CSEQ: b"%d %b" % (number, response.cseq_method.encode())}
+        values = {
+            FROM: sender,
+            TO: recipient,
+            CSEQ: b"%d %b" % (cseq, response.cseq_method.encode()),
+        }
         if record.call_id == response.call_id:
             return with_header_values(response, values)
         message = with_header_values(response, {**values, CALL_ID: record.call_id})
@@ -361,15 +371,15 @@ class BridgeManager(BridgedCalls):
             or has_stored_sdp_origins(dialog)
         ):
             return media
-        bridge, other = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
-        if bridge is None or other is None:
+        bridge, partner = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
+        if bridge is None or partner is None:
             return SdpOriginRewriter(self.tracker, media, dialog, dialog)
-        sender, receiver = dialog, other
+        sender, receiver = dialog, partner
         if bool(bridge.has_caller_left) == dialog.from_caller:
-            other.from_caller = not other.from_caller
-            sender, receiver = other, dialog
-        relays: Any = None if media is None else BridgedSdpRewriter(media, sender, receiver)
-        return SdpOriginRewriter(self.tracker, relays, sender, receiver)
+            partner.from_caller = not partner.from_caller
+            sender, receiver = partner, dialog
+        rewriter: Any = None if media is None else BridgedSdpRewriter(media, sender, receiver)
+        return SdpOriginRewriter(self.tracker, rewriter, sender, receiver)
 
     def on_target_refresh(self, dialog: Dialog, contact: bytes, real_address: bytes) -> None:
         """Store the new Contact of a party whose re-INVITE or UPDATE went to the other bridged leg.
@@ -419,9 +429,9 @@ class BridgeManager(BridgedCalls):
         transfer_state = read_transfer_state(dialog.encoded_record)
         transfer = self.transfers.get(dialog.key)
         if transfer_state is None:
-            parked = read_parking_state(dialog.encoded_record)
-            if parked is not None:
-                run_parking_actions(self, dialog, parked)
+            parking_state = read_parking_state(dialog.encoded_record)
+            if parking_state is not None:
+                run_parking_actions(self, dialog, parking_state)
             return
         if transfer_state.step == STEP_REQUESTING_SDP_OFFER:
             self._negotiate_with_target(dialog.key, transfer_state)
@@ -470,14 +480,14 @@ class BridgeManager(BridgedCalls):
 
     def _negotiate_with_target(self, key: bytes, transfer_state: TransferState) -> None:
         """Send the re-INVITE that an attended transfer needs in the consultation call `key`."""
-        running = self.target_offer_reinvites.get(key)
+        reinvite = self.target_offer_reinvites.get(key)
         if transfer_state.failure_reason:
             (
-                running or TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state)
+                reinvite or TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state)
             ).close(transfer_state)
         elif (
-            running is None
-            or running.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
+            reinvite is None
+            or reinvite.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
         ):
             TargetOfferReinvite(self.get_or_create_transfer(key), transfer_state).send_reinvite()
 
@@ -514,21 +524,21 @@ class BridgeManager(BridgedCalls):
         If the other leg's worker sent the request, the response is passed to that worker. An
         unwanted 2xx, which a crashed worker should have handled, gets ACK and BYE.
         """
-        answer = internalize_response(self.worker.signer, response)
-        call_id = internal_call_id(self.worker.signer, answer.call_id)
-        if call_id != answer.call_id:
-            answer = with_header_values(answer, {CALL_ID: call_id})
-        dialog = self.tracker.match_dialog(answer)
+        internal = internalize_response(self.worker.signer, response)
+        call_id = internal_call_id(self.worker.signer, internal.call_id)
+        if call_id != internal.call_id:
+            internal = with_header_values(internal, {CALL_ID: call_id})
+        dialog = self.tracker.match_dialog(internal)
         bridge = None if dialog is None else read_bridge(dialog.encoded_record)
         if (
             dialog is not None
             and bridge is not None
-            and self._is_orphaned_2xx(answer, dialog, bridge)
+            and self._is_orphaned_2xx(internal, dialog, bridge)
         ):
-            self.ack_and_bye(dialog.key, answer.to_tag)
+            self.ack_and_bye(dialog.key, internal.to_tag)
             return True
-        if dialog is not None and bridge is not None and _is_late_2xx(answer, dialog, bridge):
-            self._reject_late_2xx(answer, dialog)
+        if dialog is not None and bridge is not None and _is_late_2xx(internal, dialog, bridge):
+            self._reject_late_2xx(internal, dialog)
             return True
         if (
             bridge is not None
@@ -536,7 +546,7 @@ class BridgeManager(BridgedCalls):
             and self.send_to_owning_worker(bridge.bridged_dialog_key, response.data)
         ):
             return True
-        return dialog is not None and self._ack_orphaned_2xx(answer, dialog)
+        return dialog is not None and self._ack_orphaned_2xx(internal, dialog)
 
     def _reject_late_2xx(self, response: Message, dialog: Dialog) -> None:
         """Send ACK and BYE for the 2xx of a second callee that answered (RFC 3261 §13.2.2.4).
@@ -558,12 +568,10 @@ class BridgeManager(BridgedCalls):
         session timer and Contact of its 2xx are stored too. Return False for any other response.
         """
         hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
-        number = response.cseq + (
+        cseq = response.cseq + (
             0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller)
         )
-        is_first = dialog.from_caller and number == get_u32(
-            dialog.encoded_record, INVITE_CSEQ_OFFSET
-        )
+        is_first = dialog.from_caller and cseq == get_u32(dialog.encoded_record, INVITE_CSEQ_OFFSET)
         method = response.cseq_method
         if method not in SESSION_UPDATE_METHODS or not 200 <= response.status < 300 or is_first:
             return False
@@ -578,11 +586,11 @@ class BridgeManager(BridgedCalls):
             dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller
         )
         leg = dialog.record().find_callee(end.callee_tag) or Leg()
-        last = via_branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
+        last_seed = via_branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
         # otherwise it is late or forged
-        if response.branch == self.worker.signer.via_branch_for_own_request(last):
+        if response.branch == self.worker.signer.via_branch_for_own_request(last_seed):
             record_reinvite_2xx(self, end, response)
-        return method == "UPDATE" or self.send_ack(end, number, b"") is not None
+        return method == "UPDATE" or self.send_ack(end, cseq, b"") is not None
 
     def _is_orphaned_2xx(self, response: Message, dialog: Dialog, bridge: Bridge) -> bool:
         """Return True for a 2xx to an INVITE that the server sent for a transfer that is now over.
@@ -653,12 +661,12 @@ def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:
 
     This applies to an INVITE that the server sent itself, such as the one to a transfer target.
     """
-    is_other = bool(bridge.has_caller_left) and bridge.callee_tag not in (
+    is_other_leg = bool(bridge.has_caller_left) and bridge.callee_tag not in (
         b"",
         current_callee_tag(dialog),
     )
-    is_taken = response.cseq_method == "INVITE" and 200 <= response.status < 300
-    return is_other and is_taken and dialog.from_caller
+    is_invite_2xx = response.cseq_method == "INVITE" and 200 <= response.status < 300
+    return is_other_leg and is_invite_2xx and dialog.from_caller
 
 
 def _on_unbridged_callee_request(dialog: Dialog, request: Message) -> int:

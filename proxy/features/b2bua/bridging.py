@@ -56,7 +56,7 @@ def bridge_dialog_records(
     an earlier transfer has bridged the two.
     """
     is_caller = bool(state.target_is_caller)  # in the target's own dialog
-    vacant_end = CallEndpoint(
+    replaced_end = CallEndpoint(
         state.target_call_key, target_call.did, state.target_call_callee_tag, not is_caller
     )
     cseqs = (
@@ -65,20 +65,20 @@ def bridge_dialog_records(
     )
     is_anchored = is_media_anchored(target_call) or is_media_anchored(transferee_call)
     flags = FLAG_USES_MEDIA_RELAY if is_anchored else 0
-    target_side = CallToBridge(vacant_end, target_call.record().unique_dialog_id.encode(), flags)
-    transferee_side = CallToBridge(
+    target_leg = CallToBridge(replaced_end, target_call.record().unique_dialog_id.encode(), flags)
+    transferee_leg = CallToBridge(
         transferee.other_party_endpoint, transferee_call.record().unique_dialog_id.encode(), flags
     )
     link = partial(_store_bridge_partner, transfer)
     target_call.edit_record(
-        partial(link, call_end=vacant_end, partner=transferee_side, cseq_pairs=cseqs[::-1])
+        partial(link, call_end=replaced_end, partner=transferee_leg, cseq_pairs=cseqs[::-1])
     )
     if state.is_attended:
         target_call.edit_record(partial(_finish_consultation_transfer, transfer_state=state))
     if transferee.dialog_key != transfer.key:
         other_end = transferee.other_party_endpoint
         transferee_call.edit_record(
-            partial(link, call_end=other_end, partner=target_side, cseq_pairs=cseqs)
+            partial(link, call_end=other_end, partner=target_leg, cseq_pairs=cseqs)
         )
 
     def mark_bridged(record: DialogRecord, state: TransferState) -> bool:
@@ -91,7 +91,7 @@ def bridge_dialog_records(
             record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
         )
         if transferee.dialog_key == transfer.key:
-            link(record, transferor, target_side, cseqs)
+            link(record, transferor, target_leg, cseqs)
         else:
             partner_did = Bridge.decode(record.bridge_state).bridged_unique_dialog_id
             record_party_left(
@@ -136,22 +136,26 @@ def _finish_consultation_transfer(record: DialogRecord, transfer_state: Transfer
 
     That call's worker then sends the ACK to the transfer target and releases the transferor.
     """
-    left = TransferState(
+    bridged_state = TransferState(
         STEP_CALLS_BRIDGED,
         callee_tag=transfer_state.target_call_callee_tag,
         transferor_is_caller=int(not transfer_state.target_is_caller),
         suppress_notify=1,
     )
-    left.target_call_key, left.target_call_callee_tag, left.target_is_caller = (
+    (
+        bridged_state.target_call_key,
+        bridged_state.target_call_callee_tag,
+        bridged_state.target_is_caller,
+    ) = (
         record.key,
         transfer_state.target_call_callee_tag,
         transfer_state.target_is_caller,
     )
-    left.transferee_sdp, left.target_ack_cseq = (
+    bridged_state.transferee_sdp, bridged_state.target_ack_cseq = (
         transfer_state.transferee_sdp,
         transfer_state.target_ack_cseq,
     )
-    store_transfer_state(record, left)
+    store_transfer_state(record, bridged_state)
     return True
 
 

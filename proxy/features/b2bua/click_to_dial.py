@@ -90,15 +90,15 @@ class ClickToCall(Transfer):
         """Handle the first party's 2xx: put it on hold until the second party answers."""
         tag, dialog = response.to_tag, self.load_dialog()
         if self.target_tag:
-            demand = (
+            offer_reinvite = (
                 None
                 if self.second_party_transfer is None
                 else self.second_party_transfer.transferee_offer_reinvite
             )
             if tag != self.target_tag:
                 self.reject_late_2xx(response, self.target_invite)
-            elif demand is not None and demand.cseq == response.cseq:
-                demand.on_response(response)
+            elif offer_reinvite is not None and offer_reinvite.cseq == response.cseq:
+                offer_reinvite.on_response(response)
             elif self.ack_request is not None:
                 self.ack_request.send()
             return
@@ -109,19 +109,19 @@ class ClickToCall(Transfer):
             self.ack_request = self.bridge_manager.ack_and_bye(self.key, tag)
             self.close()
             return
-        number, offer = last_sent_cseq(leg, False), storable_sdp(response)
+        cseq, offer = last_sent_cseq(leg, False), storable_sdp(response)
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is not None and transfer_state.needs_transferee_offer and offer:
-            self._call_second_party(number, b"", offer)
+            self._call_second_party(cseq, b"", offer)
             return
         ack = request_for_media_relay(
-            record, leg, False, "ACK", number, inactive_sdp(extract_sdp(response))
+            record, leg, False, "ACK", cseq, inactive_sdp(extract_sdp(response))
         )
         rewrite_sdp_for_leg(
             self.worker,
             dialog,
             ack,
-            lambda seen: self._call_second_party(number, extract_sdp(seen), offer),
+            lambda rewritten: self._call_second_party(cseq, extract_sdp(rewritten), offer),
         )
 
     def _call_second_party(self, cseq: int, sdp_answer: bytes, offer: bytes) -> None:
@@ -134,7 +134,7 @@ class ClickToCall(Transfer):
         if dialog is None:
             return
 
-        def follow(record: DialogRecord) -> bool:
+        def begin_transfer(record: DialogRecord) -> bool:
             leg = record.find_callee(tag)
             if leg is None or not record.transfer_state:
                 return False
@@ -153,7 +153,7 @@ class ClickToCall(Transfer):
             record.next_check_at = self.worker.wall
             return True
 
-        if dialog.edit_record(follow):
+        if dialog.edit_record(begin_transfer):
             if sdp_answer:
                 end = CallEndpoint(self.key, b"", tag, False)
                 self.ack_request = self.bridge_manager.build_ack(end, cseq, sdp_answer)
@@ -168,20 +168,20 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     """
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
-    message, here = (
+    message, local_address = (
         parse(transfer_state.refer_request),
         worker.identity.contact_address(0, b"").partition(b";")[0],
     )
     invite = with_header_values(
-        message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, message.branch)}
+        message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (local_address, message.branch)}
     )
     user, address = _first_local_user(worker, message), parse_address(b"127.0.0.1", 0)
-    started = ClickToCall(bridge_manager, dialog.key)
-    started.mark_running_on_worker()
+    click_to_call = ClickToCall(bridge_manager, dialog.key)
+    click_to_call.mark_running_on_worker()
     call = make_request_billed_to_user(worker, invite, address, 0, user)
-    AcceptedTransfer(started, transfer_state, invite, user, address).inject_invite(call)
+    AcceptedTransfer(click_to_call, transfer_state, invite, user, address).inject_invite(call)
     call.run(core.policy)
-    started.refresh_heartbeat()
+    click_to_call.refresh_heartbeat()
 
 
 def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:
@@ -190,7 +190,7 @@ def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:
     """
     for item in (invite.request_uri, invite.from_uri):
         uri = parse_uri(item)
-        home = worker.registrar.rules.domains.local_domain_for_host(uri.host)
-        if home is not None and uri.user:
-            return User(unescape_user(uri.user), home, home)
+        domain = worker.registrar.rules.domains.local_domain_for_host(uri.host)
+        if domain is not None and uri.user:
+            return User(unescape_user(uri.user), domain, domain)
     return None

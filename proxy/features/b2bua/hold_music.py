@@ -131,9 +131,9 @@ class MusicOnHold(TimerOwner):
         elif (
             self.transfer.transferee_offer_reinvite is not None and transfer_state.interim_ack_cseq
         ):
-            go_on = self._defer_steps_during_reinvite(connect)
+            resume = self._defer_steps_during_reinvite(connect)
             received_sdp = self.transfer.transferee_offer_reinvite.received_sdp
-            self.transfer.answer_pending_offer(raw_sdp, lambda: go_on(received_sdp, b""))
+            self.transfer.answer_pending_offer(raw_sdp, lambda: resume(received_sdp, b""))
         else:
             self.send_hold_offer(raw_sdp, connect)
 
@@ -156,18 +156,18 @@ class MusicOnHold(TimerOwner):
             self.media_server_ack = self._reject_late_2xx(response)
             self.skip_media_server()
             return
-        number = [0]
+        cseq = [0]
 
-        def take(record: DialogRecord) -> bool:
+        def confirm_server_leg(record: DialogRecord) -> bool:
             leg = record.find_callee(self.media_server_tag)
             if leg is not None:
                 confirm_leg(leg, record)
-                number[0] = last_sent_cseq(leg, False)
+                cseq[0] = last_sent_cseq(leg, False)
             return leg is not None
 
-        if dialog.edit_record(take):
+        if dialog.edit_record(confirm_server_leg):
             end = CallEndpoint(self.media_server_dialog_key, b"", self.media_server_tag, False)
-            self.media_server_ack = self.bridge_manager.send_ack(end, number[0], sdp_answer)
+            self.media_server_ack = self.bridge_manager.send_ack(end, cseq[0], sdp_answer)
             self.transferee_sdp = raw_sdp
             self.worker.transaction_layer.timers.start(
                 self.worker.now, TRANSFEROR_HOLD_DELAY_S, self, 0
@@ -194,7 +194,7 @@ class MusicOnHold(TimerOwner):
     def request_transferee_offer(self, on_offer: Callable[[bytes], None]) -> None:
         """Ask the transferee for an offer, then call `on_offer` with it (empty if it has none)."""
 
-        def offered(raw_sdp: bytes, offer: bytes) -> None:
+        def on_transferee_offer(raw_sdp: bytes, offer: bytes) -> None:
             _, transfer_state = self.transfer.load_dialog_and_state()
             if transfer_state is None:
                 return
@@ -208,7 +208,9 @@ class MusicOnHold(TimerOwner):
             self.transfer.start_offer_timer()
             on_offer(offer)
 
-        self.transfer.request_transferee_offer(self._defer_steps_during_reinvite(offered))
+        self.transfer.request_transferee_offer(
+            self._defer_steps_during_reinvite(on_transferee_offer)
+        )
 
     def send_hold_offer(self, offer: bytes, on_sdp: SdpCallback) -> None:
         """Send the transferee a re-INVITE with an SDP offer that puts it on hold or connects the
@@ -218,12 +220,12 @@ class MusicOnHold(TimerOwner):
         result.
         """
 
-        def note(raw_sdp: bytes, answer: bytes) -> None:
+        def store_offer(raw_sdp: bytes, answer: bytes) -> None:
             if raw_sdp:
                 self.transfer.set_stored_state_fields(moh_offer_sdp=offer)
             on_sdp(raw_sdp, answer)
 
-        self._reinvite_transferee("moh_reinvite_cseq", offer, note)
+        self._reinvite_transferee("moh_reinvite_cseq", offer, store_offer)
 
     def refresh_session(self, transfer_state: TransferState, sdp: bytes) -> None:
         """Send a session refresh re-INVITE (RFC 4028) to the transferee, unless another re-INVITE
@@ -258,7 +260,7 @@ class MusicOnHold(TimerOwner):
         postponed steps.
         """
 
-        def go_on(raw_sdp: bytes, answer: bytes) -> None:
+        def resume(raw_sdp: bytes, answer: bytes) -> None:
             self.is_reinvite_pending = False
             on_sdp(raw_sdp, answer)
             steps, self.callbacks_after_reinvite = self.callbacks_after_reinvite, []
@@ -266,7 +268,7 @@ class MusicOnHold(TimerOwner):
                 step()
 
         self.is_reinvite_pending = True
-        return go_on
+        return resume
 
     def on_timer(self, timer: int, now: float) -> None:
         """Send a hold re-INVITE to a transferor who has not hung up shortly after starting the
@@ -278,13 +280,13 @@ class MusicOnHold(TimerOwner):
             and transfer_state.step == STEP_CALLING_TARGET
             and transfer_state.has_both_parties
         ):
-            call_end, held = (
+            call_end, hold_sdp = (
                 transfer_state.transferor_endpoint(self.transfer.key),
                 inactive_sdp(self.transferee_sdp),
             )
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
-                self.transfer, call_end, "transferor_hold_cseq", held, self._on_transferor_held
+                self.transfer, call_end, "transferor_hold_cseq", hold_sdp, self._on_transferor_held
             ).send_reinvite()
 
     def _on_transferor_held(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
@@ -326,14 +328,14 @@ class MusicOnHold(TimerOwner):
         False if the transferee's SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        found = self.bridge_manager.find_party(self.transferee)
-        if transfer_state is None or found is None:
+        party = self.bridge_manager.find_party(self.transferee)
+        if transfer_state is None or party is None:
             return False
-        offer = reusable_sdp_offer(found.dialog, self.transferee)
-        side = find_party_leg(found.record, self.transferee)
-        if offer and side is not None and self.transferee.dialog_key == self.transfer.key:
+        offer = reusable_sdp_offer(party.dialog, self.transferee)
+        party_leg = find_party_leg(party.record, self.transferee)
+        if offer and party_leg is not None and self.transferee.dialog_key == self.transfer.key:
             offer = SDP_DIRECTION_PATTERN.sub(
-                b"", side.sdp
+                b"", party_leg.sdp
             )  # it has yet to pass this call's media relay
         if not offer:
             return False

@@ -65,16 +65,23 @@ class LocalCallee:
 
     # -- requests from callers --------------------------------------------------------------------
 
-    def answer_call(self, request: ServerRequest, dialog: Dialog, parked: ParkingState) -> None:
+    def answer_call(
+        self, request: ServerRequest, dialog: Dialog, parking_state: ParkingState
+    ) -> None:
         """Send 200 to the initial INVITE of a caller that is being parked or retrieves a parked
         call.
         """
         relay, media = request.relay_state, self.worker.features.get(MediaAnchor)
-        parked.local_to_tag = self.worker.signer.via_branch_for_own_request(b"waits " + dialog.key)[
-            len(VIA_BRANCH_MAGIC_COOKIE) :
-        ]
-        dialog.edit_record(partial(store_parking_state, parked=parked))
-        if media is not None and media.music_file and parked.slot and not is_media_anchored(dialog):
+        parking_state.local_to_tag = self.worker.signer.via_branch_for_own_request(
+            b"waits " + dialog.key
+        )[len(VIA_BRANCH_MAGIC_COOKIE) :]
+        dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
+        if (
+            media is not None
+            and media.music_file
+            and parking_state.slot
+            and not is_media_anchored(dialog)
+        ):
             media.anchor_call(dialog, MediaSession())
         listener: Address = self.worker.identity.listeners[relay.listener]
 
@@ -127,15 +134,19 @@ class LocalCallee:
             return
         request.final_status = 200  # prevents another response meanwhile
         target = target_for(b"sip:" + identity.contact_address(relay.listener, b""))
-        built = parse(
+        forwarded = parse(
             relay.build_branch_request(target, relay.make_via_branch(target, 0), relay.listener, 0)
         )
 
-        def reply(seen: Message) -> None:
-            response = self._build_200(built, extract_sdp(seen), local_dialog, relay.listener)
-            _pass_through_media_relay(media, dialog, unhide_response(self.worker, response), tell)
+        def build_response(rewritten: Message) -> None:
+            response = self._build_200(
+                forwarded, extract_sdp(rewritten), local_dialog, relay.listener
+            )
+            _pass_through_media_relay(
+                media, dialog, unhide_response(self.worker, response), send_response
+            )
 
-        def tell(response: Message) -> None:
+        def send_response(response: Message) -> None:
             is_caller = response.from_tag == dialog_caller_tag(dialog)
             tag = response.to_tag if is_caller else response.from_tag
             party = CallEndpoint(dialog.key, dialog.did, tag, is_caller)
@@ -143,30 +154,30 @@ class LocalCallee:
             if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
                 store_sent_sdp(call, party, extract_sdp(response))
 
-        _pass_through_media_relay(media, dialog, request.message, reply)
+        _pass_through_media_relay(media, dialog, request.message, build_response)
 
     def _build_200(
         self, request: Message, offer: bytes, local_dialog: Dialog, listener: int
     ) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
-        parked = read_parking_state(local_dialog.encoded_record) or ParkingState()
+        parking_state = read_parking_state(local_dialog.encoded_record) or ParkingState()
         identity, media = self.worker.identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
-        headers += parked.connected_identity_header
+        headers += parking_state.connected_identity_header
         if offer or request.method == "INVITE":
             has_music = (
                 media is not None and bool(media.music_file) and is_media_anchored(local_dialog)
             )
             # a retrieving party gets audio soon
-            is_heard = has_music or bool(parked.retrieved_call_key)
+            has_audio = has_music or bool(parking_state.retrieved_call_key)
             body = build_placeholder_sdp(
-                offer, identity.advertised_addresses[listener], request.cseq, is_heard
+                offer, identity.advertised_addresses[listener], request.cseq, has_audio
             )
-            if parked.answer_sdp and offer == parked.offer_sdp:
-                body = parked.answer_sdp
+            if parking_state.answer_sdp and offer == parking_state.offer_sdp:
+                body = parking_state.answer_sdp
             headers += b"Content-Type: application/sdp\r\n"
         response = build_response(
-            request, 200, b"OK", parked.local_to_tag, headers, body, record_route=True
+            request, 200, b"OK", parking_state.local_to_tag, headers, body, record_route=True
         )
         return parse(response)
 
@@ -179,10 +190,10 @@ class LocalCallee:
         server.send_response(200, datagram, self.worker.now)
         if ok_response.cseq_method == "INVITE" and server.listener != LOCAL_REQUEST_LISTENER_ID:
             name = _invite_key(request.message)
-            repetition = self.unacked_2xx_responses[name] = Retransmitted2xx(
+            retransmitter = self.unacked_2xx_responses[name] = Retransmitted2xx(
                 self.unacked_2xx_responses, name, datagram, server
             )
-            layer.timers.start(self.worker.now, layer.t1, repetition, 0)
+            layer.timers.start(self.worker.now, layer.t1, retransmitter, 0)
 
     def on_ack(self, ack: Message, dialog: Dialog) -> None:
         """Handle the caller's ACK: stop retransmitting the 2xx, and start the music or the
@@ -192,7 +203,7 @@ class LocalCallee:
         dialog.on_ack(True)
         self.start_music_or_unpark(dialog)
 
-    def has_missed_ack(self, dialog: Dialog, parked: ParkingState) -> bool:
+    def has_missed_ack(self, dialog: Dialog, parking_state: ParkingState) -> bool:
         """Return True if the ACK for this server's 2xx was lost in a worker crash, and no worker is
         retransmitting that 2xx.
         """
@@ -205,7 +216,7 @@ class LocalCallee:
             < self.worker.transaction_layer.transaction_timeout
         )
         return (
-            is_parked_call_unacked(record, parked)
+            is_parked_call_unacked(record, parking_state)
             and is_late
             and name not in self.unacked_2xx_responses
         )
@@ -225,8 +236,8 @@ class LocalCallee:
         response.
         """
         dialog = self.bridged_calls.load_dialog(record.key)
-        parked = None if dialog is None else read_parking_state(dialog.encoded_record)
-        if dialog is None or parked is None:
+        parking_state = None if dialog is None else read_parking_state(dialog.encoded_record)
+        if dialog is None or parking_state is None:
             return
         if method == "ACK":
             self.start_music_or_unpark(dialog)
@@ -243,8 +254,8 @@ class LocalCallee:
 
         This runs after the server itself has answered the call as the UAS.
         """
-        parked = read_parking_state(dialog.encoded_record)
-        if parked is not None and parked.retrieved_call_key:
+        parking_state = read_parking_state(dialog.encoded_record)
+        if parking_state is not None and parking_state.retrieved_call_key:
             self.bridged_calls.in_dialog_sender.run_pending_dialog_actions(dialog.key)
         elif MediaAnchor in self.worker.features:
             start_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
@@ -277,9 +288,9 @@ class Retransmitted2xx(TimerOwner):
         layer.send_stateless(
             self.datagram, self.server_transaction.address, self.server_transaction.listener
         )
-        pause = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
-        self.elapsed_s += pause
-        layer.timers.start(now, pause, self, 0)
+        interval = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
+        self.elapsed_s += interval
+        layer.timers.start(now, interval, self, 0)
 
 
 def _pass_through_media_relay(
@@ -287,7 +298,7 @@ def _pass_through_media_relay(
 ) -> None:
     """Pass a message through the call's media relay, if any, then call `callback` with it."""
     if media is None or not media.rewrite_sdp(
-        dialog, message, lambda seen: callback(seen or message)
+        dialog, message, lambda rewritten: callback(rewritten or message)
     ):
         callback(message)
 
@@ -303,16 +314,16 @@ def _invite_key(message: Message) -> bytes:
     return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
 
-def store_parking_state(record: DialogRecord, parked: ParkingState | None) -> bool:
+def store_parking_state(record: DialogRecord, parking_state: ParkingState | None) -> bool:
     """Store the parking state in a dialog record; None clears it."""
-    record.parking_state = b"" if parked is None else parked.encode()
+    record.parking_state = b"" if parking_state is None else parking_state.encode()
     update_bridge_flag(record)
     return True
 
 
 def free_parking_slot(dialog: Dialog) -> None:
     """Clear a dialog's parking state and free its slot."""
-    dialog.edit_record(partial(store_parking_state, parked=None))
+    dialog.edit_record(partial(store_parking_state, parking_state=None))
     for name, value in dialog.profiles():
         if name == PARKED_CALLS_PROFILE:
             dialog.leave_profile(name, value)
@@ -320,11 +331,11 @@ def free_parking_slot(dialog: Dialog) -> None:
 
 def has_local_callee(dialog: Dialog) -> bool:
     """Return True if the caller's in-dialog requests are addressed to the built-in UAS."""
-    parked = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
+    parking_state = read_parking_state(dialog.encoded_record) if dialog.from_caller else None
     if (
-        parked is None
+        parking_state is None
         or read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
-        != parked.local_to_tag
+        != parking_state.local_to_tag
     ):
         return False
     return is_party_present(dialog.record(), False)

@@ -25,11 +25,11 @@ def request_for_media_relay(
     record: DialogRecord, leg: Leg, to_caller: bool, method: str, cseq: int, body: bytes
 ) -> Message:
     """Build an in-dialog request that is only passed to the media relay, never sent."""
-    side = record.caller if to_caller else leg
+    party = record.caller if to_caller else leg
     content = RequestContent(b"", body)
     return parse(
         build_in_dialog_request(
-            record, leg, to_caller, method, cseq, routing_to_party(side), DUMMY_VIA, content
+            record, leg, to_caller, method, cseq, routing_to_party(party), DUMMY_VIA, content
         )
     )
 

@@ -52,8 +52,8 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:
         tag = dialog_caller_tag(dialog) if call_end.is_caller else call_end.callee_tag
         text = load_media_session(dialog).sdp_by_tag.get(tag, PartySdp()).rewritten
     else:
-        side = find_party_leg(record, call_end)
-        text = b"" if side is None else side.sdp
+        party_leg = find_party_leg(record, call_end)
+        text = b"" if party_leg is None else party_leg.sdp
     addresses = parse_sdp(text).addresses
     if (
         not addresses
@@ -74,13 +74,18 @@ def is_sdp_compatible(current_sdp: bytes, offered_sdp: bytes, peer_answer: bytes
     streams = [parse_sdp(item).streams for item in (current_sdp, offered_sdp, peer_answer)]
     if len({len(item) for item in streams}) > 1:
         return False
-    for now, before, other in zip(*streams, strict=True):
-        if not now.port and not other.port:
+    for current, previous, other_stream in zip(*streams, strict=True):
+        if not current.port and not other_stream.port:
             continue
-        media_endpoint = (now.port, now.address, now.protocol, now.direction)
-        if media_endpoint != (before.port, before.address, before.protocol, before.direction):
+        media_endpoint = (current.port, current.address, current.protocol, current.direction)
+        if media_endpoint != (
+            previous.port,
+            previous.address,
+            previous.protocol,
+            previous.direction,
+        ):
             return False
-        if not set(other.codecs) <= set(now.codecs):
+        if not set(other_stream.codecs) <= set(current.codecs):
             return False
     return True
 
@@ -90,25 +95,25 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
 
     Payload types must match too, because some phones receive only those that they send.
     """
-    taken, offered = (
+    answer_streams, offer_streams = (
         [
             (stream.kind, stream.protocol, stream.direction, {*stream.codecs})
-            for stream in found.streams
+            for stream in parsed.streams
         ]
-        for found in map(parse_sdp, (sdp, offer))
+        for parsed in map(parse_sdp, (sdp, offer))
     )
-    return taken == offered != [] and {*RTPMAP_PATTERN.findall(sdp)} == {
+    return answer_streams == offer_streams != [] and {*RTPMAP_PATTERN.findall(sdp)} == {
         *RTPMAP_PATTERN.findall(offer)
     }
 
 
 def has_media_address_changed(sdp: bytes, previous_sdp: bytes) -> bool:
     """Return True if two SDPs differ in any media address or port."""
-    places = [
+    addresses = [
         [(stream.port, stream.address) for stream in parse_sdp(item).streams]
         for item in (sdp, previous_sdp)
     ]
-    return places[0] != places[1]
+    return addresses[0] != addresses[1]
 
 
 def has_transferee_accepted_target_sdp(transfer_state: TransferState) -> bool:
@@ -133,8 +138,8 @@ class TransfereeOfferReinvite(Reinvite):
     hold.
     """
 
-    def __init__(self, transfer: Transfer, moved: CallEndpoint, on_sdp: SdpCallback) -> None:
-        super().__init__(transfer, moved, "interim_ack_cseq", b"", on_sdp)
+    def __init__(self, transfer: Transfer, transferee: CallEndpoint, on_sdp: SdpCallback) -> None:
+        super().__init__(transfer, transferee, "interim_ack_cseq", b"", on_sdp)
         self.is_answered = False
 
     def send_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
@@ -142,11 +147,11 @@ class TransfereeOfferReinvite(Reinvite):
 
         Return False if no offer is waiting for an answer or the call is gone.
         """
-        found = self.transfer.bridge_manager.find_party(self.recipient)
-        has_refused = self.final_response is not None and not self.received_sdp
-        if found is None or self.is_answered or has_refused:
+        party = self.transfer.bridge_manager.find_party(self.recipient)
+        is_rejected = self.final_response is not None and not self.received_sdp
+        if party is None or self.is_answered or is_rejected:
             return False
-        dialog, record, leg = found
+        dialog, record, leg = party
         self.is_answered = True
 
         def send(message: Message) -> None:
@@ -197,11 +202,11 @@ class TransfereeReinvite(Reinvite):
     """The re-INVITE that gives the transferee the transfer target's SDP."""
 
     def __init__(
-        self, transfer: Transfer, moved: CallEndpoint, transfer_state: TransferState
+        self, transfer: Transfer, transferee: CallEndpoint, transfer_state: TransferState
     ) -> None:
         super().__init__(
             transfer,
-            moved,
+            transferee,
             "transferee_reinvite_cseq",
             transfer_state.target_sdp,
             partial(_on_transferee_hung_up, transfer),
@@ -214,17 +219,17 @@ class TransfereeReinvite(Reinvite):
         """Handle the final status of the re-INVITE to the transferee. The transfer continues,
         fails, or retries later after glare (491).
         """
-        reply = self.final_response
+        response = self.final_response
         if status == STATUS_REQUEST_PENDING:
             self.transfer.back_off_after_glare()
-        elif reply is None:
+        elif response is None:
             self.transfer.abort_after_target_answered(b"408 Request Timeout")
-        elif reply.status < 300 and self.received_sdp:
-            self.transfer.pass_sdp_to_target(reply)
-        elif reply.status < 300:
+        elif response.status < 300 and self.received_sdp:
+            self.transfer.pass_sdp_to_target(response)
+        elif response.status < 300:
             self.transfer.abort_after_target_answered(b"488 Not Acceptable Here")
         else:
-            self.transfer.abort_after_target_answered(b"%d %b" % (reply.status, reply.reason))
+            self.transfer.abort_after_target_answered(b"%d %b" % (response.status, response.reason))
 
 
 def _on_transferee_hung_up(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
@@ -306,10 +311,10 @@ def _on_target_sdp_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes)
     _, transfer_state = transfer.load_dialog_and_state()
     if transfer_state is None:
         return
-    join = partial(transfer.start_bridging, transfer_state.target_ack_cseq, b"")
+    start_bridging = partial(transfer.start_bridging, transfer_state.target_ack_cseq, b"")
     if not sdp_answer:
         transfer.abort_after_target_answered(b"488 Not Acceptable Here")
-    elif transfer.answer_pending_offer(sdp_answer, join):
+    elif transfer.answer_pending_offer(sdp_answer, start_bridging):
         return
     elif has_media_address_changed(sdp_answer, transfer_state.target_sdp):
         transfer.advance_state_machine(
@@ -321,4 +326,4 @@ def _on_target_sdp_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes)
         )
         transfer.retry_transferee_reinvite()
     else:
-        join()
+        start_bridging()

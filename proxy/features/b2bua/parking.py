@@ -77,14 +77,16 @@ def park(
             REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE,
         )
         return False
-    until = request.worker.wall + seconds
-    parked = ParkingState(b"", aor, seconds, until, recall_uri)
+    recall_at = request.worker.wall + seconds
+    parking_state = ParkingState(b"", aor, seconds, recall_at, recall_uri)
     if music:
-        dialog.edit_record(partial(store_parking_state, parked=parked))
+        dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
         request.set_request_uri(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        _require_call_tracker(request).bridge_manager.local_uas.answer_call(request, dialog, parked)
+        _require_call_tracker(request).bridge_manager.local_uas.answer_call(
+            request, dialog, parking_state
+        )
     return True
 
 
@@ -94,12 +96,12 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
         raise ValueError(f"{uri!r} is not a SIP URI that can be called")
     dialog = _create_dialog_or_reject(request)
     if dialog is not None:
-        parked = ParkingState(
+        parking_state = ParkingState(
             recall_after_s=NEVER_RECALL_S,
             expires_at=request.worker.wall + NEVER_RECALL_S,
             recall_uri=uri,
         )
-        dialog.edit_record(partial(store_parking_state, parked=parked))
+        dialog.edit_record(partial(store_parking_state, parking_state=parking_state))
 
 
 async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_anyone: bool) -> bool:
@@ -108,21 +110,21 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
     bridge_manager: BridgeManager = _require_call_tracker(request).bridge_manager
-    waiting, message = (
+    parked_call, message = (
         _find_parked_call(bridge_manager, _parking_slot_aor(request, slot_name)),
         request.message,
     )
-    if waiting is None or waiting.key == dialog_key(message.call_id, message.from_tag):
+    if parked_call is None or parked_call.key == dialog_key(message.call_id, message.from_tag):
         return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
     dialog = _create_dialog_or_reject(request)
     if dialog is None:
         return True
-    parking_state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=waiting.key)
-    offer, parked_sdp = storable_sdp(message), _parked_party_sdp(waiting)
+    parking_state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=parked_call.key)
+    offer, parked_sdp = storable_sdp(message), _parked_party_sdp(parked_call)
     if not is_media_anchored(dialog) and is_valid_sdp_answer(parked_sdp, offer):
         parking_state.offer_sdp, parking_state.answer_sdp = offer, parked_sdp
     if request.is_from_us:
-        parked_party = CallEndpoint(waiting.key, waiting.did, b"", True)
+        parked_party = CallEndpoint(parked_call.key, parked_call.did, b"", True)
         parking_state.connected_identity_header = connected_line_header(
             bridge_manager.tracker, parked_party
         )
@@ -175,14 +177,14 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
                 or not store.is_responsible_for(dialog.encoded_record)
             ):
                 continue
-            parked = read_parking_state(dialog.encoded_record)
-            if parked is None or parked.slot != slot:
+            parking_state = read_parking_state(dialog.encoded_record)
+            if parking_state is None or parking_state.slot != slot:
                 continue
             transfer_state = read_transfer_state(dialog.encoded_record)
             if transfer_state is not None and not transfer_state.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
-            if _parked_call_to_tag(dialog.record(), parked):
+            if _parked_call_to_tag(dialog.record(), parking_state):
                 return dialog
     return None
 
@@ -206,15 +208,15 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     """Return the parked party's latest SDP as an offer for another call; empty if it is not
     reusable.
     """
-    parked = read_parking_state(parked_dialog.encoded_record) or ParkingState()
-    tag = _parked_call_to_tag(parked_dialog.record(), parked)
+    parking_state = read_parking_state(parked_dialog.encoded_record) or ParkingState()
+    tag = _parked_call_to_tag(parked_dialog.record(), parking_state)
     return reusable_sdp_offer(
         parked_dialog, CallEndpoint(parked_dialog.key, parked_dialog.did, tag, True)
     )
 
 
 def run_parking_actions(
-    bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
+    bridge_manager: BridgeManager, dialog: Dialog, parking_state: ParkingState
 ) -> None:
     """Take the next step for a parked call, or for a call that retrieves a parked call.
 
@@ -222,17 +224,17 @@ def run_parking_actions(
     the parked call. A parked call whose time is up is transferred back to the user who parked it
     (recall), or ended if there is no recall target.
     """
-    if bridge_manager.local_uas.has_missed_ack(dialog, parked):
+    if bridge_manager.local_uas.has_missed_ack(dialog, parking_state):
         dialog.edit_record(_confirm_without_ack)
         bridge_manager.local_uas.start_music_or_unpark(dialog)
-    elif parked.retrieved_call_key:
+    elif parking_state.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
-            _bridge_parked_call(bridge_manager, dialog, parked)
-    elif parked.expires_at > bridge_manager.worker.wall or _is_parking_in_progress(
+            _bridge_parked_call(bridge_manager, dialog, parking_state)
+    elif parking_state.expires_at > bridge_manager.worker.wall or _is_parking_in_progress(
         bridge_manager, dialog
     ):
         return
-    elif not start_parking_recall(bridge_manager, dialog, parked):
+    elif not start_parking_recall(bridge_manager, dialog, parking_state):
         bridge_manager.in_dialog_sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
@@ -243,7 +245,7 @@ def _confirm_without_ack(record: DialogRecord) -> bool:
 
 
 def start_parking_recall(
-    bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
+    bridge_manager: BridgeManager, dialog: Dialog, parking_state: ParkingState
 ) -> bool:
     """Ring back after a parking timeout: transfer the parked caller to the recall URI, by default
     the user who parked the call.
@@ -251,38 +253,40 @@ def start_parking_recall(
     Return False if there is no such target.
     """
     target, wall = (
-        parked.recall_uri or parking_user_uri(dialog.record()),
+        parking_state.recall_uri or parking_user_uri(dialog.record()),
         bridge_manager.worker.wall,
     )
     if not target:
         return False
-    name = b"parked %b %d" % (dialog.key, parked.expires_at)
-    chance = bridge_manager.worker.signer.via_branch_for_own_request(name)[
+    name = b"parked %b %d" % (dialog.key, parking_state.expires_at)
+    seed = bridge_manager.worker.signer.via_branch_for_own_request(name)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
     call_end = CallEndpoint(
-        dialog.key, dialog.did, _parked_call_to_tag(dialog.record(), parked), False
+        dialog.key, dialog.did, _parked_call_to_tag(dialog.record(), parking_state), False
     )
     transfer_state = make_server_initiated_transfer(
-        call_end, target, chance, parked.slot or REDIRECT_ON_HANG_UP_COMMAND
+        call_end, target, seed, parking_state.slot or REDIRECT_ON_HANG_UP_COMMAND
     )
-    parked.expires_at = wall + parked.recall_after_s
+    parking_state.expires_at = wall + parking_state.recall_after_s
 
-    def call(record: DialogRecord) -> bool:
+    def store_recall(record: DialogRecord) -> bool:
         if record.transfer_state or not record.parking_state:
             return False
-        record.parking_state, record.next_check_at = parked.encode(), wall
+        record.parking_state, record.next_check_at = parking_state.encode(), wall
         store_transfer_state(record, transfer_state)
         return True
 
-    if dialog.edit_record(call):
+    if dialog.edit_record(store_recall):
         bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     return True
 
 
-def _parked_call_to_tag(record: DialogRecord, parked: ParkingState) -> bytes:
+def _parked_call_to_tag(record: DialogRecord, parking_state: ParkingState) -> bytes:
     """Return the To tag of a parked call's callee: this server or the music-on-hold server."""
-    return parked.local_to_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
+    return parking_state.local_to_tag or next(
+        (leg.tag for leg in record.callees if leg.is_confirmed), b""
+    )
 
 
 def parking_user_uri(record: DialogRecord) -> bytes:
@@ -297,18 +301,18 @@ def parking_user_uri(record: DialogRecord) -> bytes:
 
 
 def _bridge_parked_call(
-    bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
+    bridge_manager: BridgeManager, dialog: Dialog, parking_state: ParkingState
 ) -> None:
     """Start connecting a parked call to the call that retrieves it.
 
     If the parked call is no longer available, the retrieving call is ended.
     """
-    waiting = bridge_manager.load_dialog(parked.retrieved_call_key)
-    parked_state = None if waiting is None else read_parking_state(waiting.encoded_record)
-    if waiting is not None and waiting.is_live and parked_state is not None:
-        if _is_parking_in_progress(bridge_manager, waiting):
+    parked_call = bridge_manager.load_dialog(parking_state.retrieved_call_key)
+    parked_state = None if parked_call is None else read_parking_state(parked_call.encoded_record)
+    if parked_call is not None and parked_call.is_live and parked_state is not None:
+        if _is_parking_in_progress(bridge_manager, parked_call):
             return  # the retrieving call stays due and is retried
-        tag = _parked_call_to_tag(waiting.record(), parked_state)
+        tag = _parked_call_to_tag(parked_call.record(), parked_state)
         transfer_state = TransferState(
             STEP_AWAITING_TARGET_OFFER,
             callee_tag=tag,
@@ -317,22 +321,22 @@ def _bridge_parked_call(
             target_call_key=dialog.key,
         )
         transfer_state.target_call_callee_tag, transfer_state.target_is_caller = (
-            parked.local_to_tag,
+            parking_state.local_to_tag,
             1,
         )
         transfer_state.target_sdp, transfer_state.sdp_offered_to_target = (
-            parked.offer_sdp,
-            parked.answer_sdp,
+            parking_state.offer_sdp,
+            parking_state.answer_sdp,
         )
 
-        def want(record: DialogRecord) -> bool:
+        def store_transfer(record: DialogRecord) -> bool:
             if record.transfer_state:
                 return TransferState.decode(record.transfer_state).target_call_key == dialog.key
             record.next_check_at = bridge_manager.worker.wall
             store_transfer_state(record, transfer_state)
             return True
 
-        if waiting.edit_record(want):
-            bridge_manager.notify_owning_worker(waiting.key)
+        if parked_call.edit_record(store_transfer):
+            bridge_manager.notify_owning_worker(parked_call.key)
             return
     bridge_manager.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)

@@ -29,38 +29,44 @@ def may_recall_transferor(transfer_state: TransferState) -> bool:
         and not transfer_state.is_attended
         and not transfer_state.target_call_callee_tag
     )
-    is_declined = (
+    is_disabled = (
         transfer_state.cancel_on_hangup or transfer_state.sends_bye_to_transferor
     )  # by the policy
-    is_returning = transfer_state.transferor_reinvite_cseq > 0
+    is_reinvited = transfer_state.transferor_reinvite_cseq > 0
     return (
         is_blind
         and bool(transfer_state.billed_user)
-        and not (is_declined or is_returning or transfer_state.is_bye_pending)
+        and not (is_disabled or is_reinvited or transfer_state.is_bye_pending)
     )
 
 
-def build_recall_transfer_state(signer: Signer, key: bytes, failed: TransferState) -> TransferState:
+def build_recall_transfer_state(
+    signer: Signer, key: bytes, failed_state: TransferState
+) -> TransferState:
     """Build the state of a transfer that takes the transferee back to the transferor.
 
-    It follows the failed transfer `failed` in the dialog `key`. Music on hold keeps playing.
+    It follows the failed transfer `failed_state` in the dialog `key`. Music on hold keeps playing.
     """
-    user = decode_billed_user(failed.billed_user)
+    user = decode_billed_user(failed_state.billed_user)
     assert user is not None
-    token = signer.via_branch_for_own_request(b"recall " + failed.target_call_key)[
+    token = signer.via_branch_for_own_request(b"recall " + failed_state.target_call_key)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
-    shown = parse(failed.refer_request).header(TO) or b""
+    refer_to_header = parse(failed_state.refer_request).header(TO) or b""
     transfer_state = make_server_initiated_transfer(
-        failed.transferor_endpoint(key), user_uri(user), token, RECALL_COMMAND, shown
+        failed_state.transferor_endpoint(key),
+        user_uri(user),
+        token,
+        RECALL_COMMAND,
+        refer_to_header,
     )
-    transfer_state.billed_user, transfer_state.has_transferor_left = failed.billed_user, 1
+    transfer_state.billed_user, transfer_state.has_transferor_left = failed_state.billed_user, 1
     transfer_state.moh_call_key, transfer_state.moh_offer_sdp = (
-        failed.moh_call_key,
-        failed.moh_offer_sdp,
+        failed_state.moh_call_key,
+        failed_state.moh_offer_sdp,
     )
-    transfer_state.moh_reinvite_cseq = failed.moh_reinvite_cseq
-    if failed.interim_answer_sdp:
-        transfer_state.interim_answer_sdp = failed.interim_answer_sdp
-        transfer_state.interim_ack_cseq = failed.interim_ack_cseq
+    transfer_state.moh_reinvite_cseq = failed_state.moh_reinvite_cseq
+    if failed_state.interim_answer_sdp:
+        transfer_state.interim_answer_sdp = failed_state.interim_answer_sdp
+        transfer_state.interim_ack_cseq = failed_state.interim_ack_cseq
     return transfer_state

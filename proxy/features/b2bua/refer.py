@@ -52,16 +52,18 @@ def parse_refer_to(
         method = uri.param(b"method") or b"INVITE"
         if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
             return None
-        home = _transferor_local_uri(refer, domains, user)
+        local_uri = _transferor_local_uri(refer, domains, user)
         if uri.scheme == b"tel":
-            home = home or _default_domain_uri(refer, domains)
+            local_uri = local_uri or _default_domain_uri(refer, domains)
             number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
-            return ReferTarget(uri_with(home, number, None, None) if home else target_uri, replaces)
-        own = {
+            return ReferTarget(
+                uri_with(local_uri, number, None, None) if local_uri else target_uri, replaces
+            )
+        contact_hosts = {
             parse_uri(item).host for item in map(_uri_of_contact, refer.named(b"Contact")) if item
         }
-        if home is not None and is_phone and uri.user and uri.host in own:
-            return ReferTarget(uri_with(home, uri.user, None, None), replaces)
+        if local_uri is not None and is_phone and uri.user and uri.host in contact_hosts:
+            return ReferTarget(uri_with(local_uri, uri.user, None, None), replaces)
         return ReferTarget(_without_method_param(target_uri), replaces)
     except (BadMessage, ValueError):
         return None
@@ -75,10 +77,10 @@ def _transferor_local_uri(refer: Message, domains: Domains, user: User | None) -
     To of the INVITE, where a carrier may have put any URI.
     """
     sender = parse_uri(refer.from_uri)
-    home = domains.local_domain_for_host(sender.host) if sender.is_sip else None
-    if user is not None and home != user.domain and domains.is_local_host(user.domain):
+    domain = domains.local_domain_for_host(sender.host) if sender.is_sip else None
+    if user is not None and domain != user.domain and domains.is_local_host(user.domain):
         return parse_uri(user_uri(user))
-    return sender if home else None
+    return sender if domain else None
 
 
 def _default_domain_uri(refer: Message, domains: Domains) -> Uri | None:
@@ -120,10 +122,12 @@ def transferor_headers(refer: Message, user: User | None, domains: Domains) -> b
     sender = parse_uri(refer.from_uri)
     is_anonymous = sender.is_sip and is_anonymous_uri(sender)
     is_own_from = is_anonymous or (sender.is_sip and domains.is_local_host(sender.host))
-    own = refer.from_uri if user is None else user_uri(user)
-    referrer = refer.header(REFERRED_BY) or b"<%b>" % (refer.from_uri if is_own_from else own)
+    transferor_uri = refer.from_uri if user is None else user_uri(user)
+    referrer = refer.header(REFERRED_BY) or b"<%b>" % (
+        refer.from_uri if is_own_from else transferor_uri
+    )
     is_private = is_anonymous or requests_identity_privacy(refer, None)
-    return header_line(b"Referred-By", referrer) + diversion_line(own, is_private)
+    return header_line(b"Referred-By", referrer) + diversion_line(transferor_uri, is_private)
 
 
 def diversion_line(diverter: bytes, is_private: bool = False) -> bytes:
@@ -170,9 +174,9 @@ def _replaces_from_uri_headers(headers: bytes) -> bytes:
     for part in headers.split(b"&"):
         name, _, value = part.partition(b"=")
         if name.lower() == b"replaces":
-            plain = unquote_to_bytes(value)
-            validate_header_value(plain)
-            return plain
+            unescaped = unquote_to_bytes(value)
+            validate_header_value(unescaped)
+            return unescaped
     return b""
 
 
@@ -185,8 +189,8 @@ def transferee_name_addr(refer: Message, record: DialogRecord, call_end: CallEnd
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
     uri = caller if call_end.is_caller else record.to_uri
-    shown = refer.to_addr.display if refer.to_addr.uri == uri else None
-    return rewrite_name_addr(parse_name_addr(b"<" + uri + b">"), shown or None, uri)
+    display_name = refer.to_addr.display if refer.to_addr.uri == uri else None
+    return rewrite_name_addr(parse_name_addr(b"<" + uri + b">"), display_name or None, uri)
 
 
 def build_target_invite(

@@ -151,12 +151,12 @@ class AcceptedTransfer:
         transfer, transfer_state = self.transfer, self.transfer_state
         dialog = transfer.load_dialog()
         if dialog is not None and transfer_state.sdp_offered_to_target:
-            waits = transfer.music_on_hold = MusicOnHold(
+            music_on_hold = transfer.music_on_hold = MusicOnHold(
                 transfer, transferee_call_end(dialog, transfer_state)
             )
-            waits.send_hold_offer(
+            music_on_hold.send_hold_offer(
                 inactive_sdp(transfer_state.sdp_offered_to_target),
-                lambda raw_sdp, answer: None if answer else waits.skip_media_server(),
+                lambda raw_sdp, answer: None if answer else music_on_hold.skip_media_server(),
             )
 
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
@@ -170,51 +170,55 @@ class AcceptedTransfer:
         )
         tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
         key = transfer_state.moh_call_key or derive_new_dialog_key(self.transfer.key, tag)
-        dialog, known = (
+        dialog, stored_call = (
             bridge_manager.load_dialog(self.transfer.key),
             bridge_manager.load_dialog(key),
         )
-        moved = None if dialog is None else transferee_call_end(dialog, transfer_state)
-        other = None if moved is None else bridge_manager.load_dialog(moved.dialog_key)
+        transferee = None if dialog is None else transferee_call_end(dialog, transfer_state)
+        transferee_call = (
+            None if transferee is None else bridge_manager.load_dialog(transferee.dialog_key)
+        )
         if (
-            moved is None
-            or other is None
+            transferee is None
+            or transferee_call is None
             or transfer_state.interim_answer_sdp
             or transfer_state.step != STEP_CALLING_TARGET
         ):
             return
-        waits = MusicOnHold(self.transfer, moved, key)
-        if known is not None and known.state > DialogState.CONFIRMED_NA:
+        music_on_hold = MusicOnHold(self.transfer, transferee, key)
+        if stored_call is not None and stored_call.state > DialogState.CONFIRMED_NA:
             # the server rejected the call, and the worker crashed before handling that
             if not transfer_state.moh_reinvite_cseq:
-                waits.skip_media_server()
+                music_on_hold.skip_media_server()
             return
         self.transfer.set_stored_state_fields(moh_call_key=key)
-        record = other.record()
-        self.transfer.music_on_hold = waits
+        record = transferee_call.record()
+        self.transfer.music_on_hold = music_on_hold
 
-        def invite(offer: bytes) -> None:
+        def invite_media_server(offer: bytes) -> None:
             music_invite = _build_transfer_invite(
                 worker,
                 transfer_state,
-                moved,
-                other,
+                transferee,
+                transferee_call,
                 key,
                 ReferTarget(transfer_state.moh_uri),
                 offer,
             )
-            call = waits.media_server_invite = request_class(
+            call = music_on_hold.media_server_invite = request_class(
                 worker, music_invite, self.transferee_address, transfer_state.refer_listener_id
             )
-            bridge_manager.loopback.inject_request(call, self.transferee_address, waits.on_response)
+            bridge_manager.loopback.inject_request(
+                call, self.transferee_address, music_on_hold.on_response
+            )
             _track_transfer_call(call, transfer_state, self.user, self.transfer.key)
-            call.relay_state.topology_hiding = _inherited_topology_hiding(record, moved)
+            call.relay_state.topology_hiding = _inherited_topology_hiding(record, transferee)
             call.run(_relay_to_request_uri)
 
         if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
-            waits.request_transferee_offer(invite)
+            music_on_hold.request_transferee_offer(invite_media_server)
         else:
-            invite(b"")
+            invite_media_server(b"")
 
 
 async def accept_refer(
@@ -240,10 +244,10 @@ async def accept_refer(
     if refer_target is None:
         request.reply(400, "Bad Refer-To")
         return None
-    known = _dialog_transfer_state(request.dialog)
+    previous_state = _dialog_transfer_state(request.dialog)
     # retransmission after a worker crash
-    if known is not None and known.refer_request == request.message.data:
-        user = decode_billed_user(known.billed_user)
+    if previous_state is not None and previous_state.refer_request == request.message.data:
+        user = decode_billed_user(previous_state.billed_user)
     else:
         user = await billed_user(request)
         if request.final_status:
@@ -258,10 +262,10 @@ async def accept_refer(
     )
     transfer_state.needs_transferee_offer = int(renegotiate)
     transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
-    found = find_consultation_call(bridge_manager, refer_target.replaces, request.message)
-    if found is None:
+    consultation = find_consultation_call(bridge_manager, refer_target.replaces, request.message)
+    if consultation is None:
         return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
-    end, record = found
+    end, record = consultation
     if record.state != DialogState.EARLY:
         return _start_transfer(request, bridge_manager, refer_target, user, transfer_state, end)
     refer_target = ReferTarget(cancel_early_consultation(bridge_manager, end, record))
@@ -290,8 +294,8 @@ async def billed_user(request: ProxyRequest) -> User | None:
             return None
         return _registered_user_of_sender(request)
     uri = parse_uri(request.message.from_uri)
-    home = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) or uri.host
-    return User(unescape_user(uri.user), home, home)
+    domain = request.worker.registrar.rules.domains.local_domain_for_host(uri.host) or uri.host
+    return User(unescape_user(uri.user), domain, domain)
 
 
 def _registered_user_of_sender(request: ProxyRequest) -> User | None:
@@ -352,8 +356,8 @@ def _start_transfer(
             return None
         worker.counters.add(TRANSFERS, 1)
     has_to_call = bridge_manager.needs_invite_to_target(state)
-    accepted = prepare_target_call(bridge_manager, dialog, state, user) if has_to_call else None
-    if accepted is None and has_to_call:
+    target_call = prepare_target_call(bridge_manager, dialog, state, user) if has_to_call else None
+    if target_call is None and has_to_call:
         request.reply(481)
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
@@ -365,7 +369,7 @@ def _start_transfer(
         )
     if not has_to_call:
         bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-    return accepted
+    return target_call
 
 
 def _fill_state_from_refer(
@@ -418,15 +422,15 @@ def prepare_target_call(
     bridge_manager: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
 ) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
-    moved = transferee_call_end(dialog, transfer_state)
-    other = bridge_manager.load_dialog(moved.dialog_key)
-    record = None if other is None else other.record()
-    side = None if record is None else find_party_leg(record, moved)
-    if other is None or record is None or side is None:
+    transferee = transferee_call_end(dialog, transfer_state)
+    transferee_call = bridge_manager.load_dialog(transferee.dialog_key)
+    record = None if transferee_call is None else transferee_call.record()
+    party_leg = None if record is None else find_party_leg(record, transferee)
+    if transferee_call is None or record is None or party_leg is None:
         return None
     if transfer_state.interim_answer_sdp:
         bridge_manager.send_ack(
-            moved, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp
+            transferee, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp
         )
     transfer = Transfer(bridge_manager, dialog.key)
     transfer.mark_running_on_worker()
@@ -435,17 +439,24 @@ def prepare_target_call(
         not transfer_state.sdp_offered_to_target
         and bridge_manager.load_dialog(transfer_state.target_call_key) is None
     ):
-        transfer_state.sdp_offered_to_target = reusable_sdp_offer(other, moved)
+        transfer_state.sdp_offered_to_target = reusable_sdp_offer(transferee_call, transferee)
         transfer.set_stored_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces_header)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
-    headers = _diverter_headers(bridge_manager.worker, transfer_state, user, record, moved)
+    headers = _diverter_headers(bridge_manager.worker, transfer_state, user, record, transferee)
     invite = _build_transfer_invite(
-        bridge_manager.worker, transfer_state, moved, other, key, refer_target, offer, headers
+        bridge_manager.worker,
+        transfer_state,
+        transferee,
+        transferee_call,
+        key,
+        refer_target,
+        offer,
+        headers,
     )
-    seen = record.source if moved.is_caller else side.destination
+    address = record.source if transferee.is_caller else party_leg.destination
     # with a media relay, the relay receives the SDP instead
-    receiver = None if has_media_relay(other) else parse_stored_address(seen)
+    receiver = None if has_media_relay(transferee_call) else parse_stored_address(address)
     return AcceptedTransfer(
         transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0)
     )
@@ -471,9 +482,9 @@ def _diverter_headers(
         return b""
     caller = record.from_uri if transferee.is_caller else record.to_uri
     leg = record.find_callee(transferee.callee_tag) or Leg()
-    own = find_dialog_party(worker, record, leg, transferee.is_caller).aor
+    diverter_aor = find_dialog_party(worker, record, leg, transferee.is_caller).aor
     is_party = user.aor in (
-        own,
+        diverter_aor,
         local_aor(worker, caller),
         local_aor(worker, transfer_state.target),
     )
@@ -505,10 +516,12 @@ def _build_transfer_invite(
         worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music "
     )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
-    side = find_party_leg(record, transferee) or Leg()
+    party_leg = find_party_leg(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
     return parse(
-        build_target_invite(refer_target, key, name, headers + identity, side.contact, via, offer)
+        build_target_invite(
+            refer_target, key, name, headers + identity, party_leg.contact, via, offer
+        )
     )
 
 
@@ -561,19 +574,19 @@ def _track_transfer_call(
     dialog = relay.dialog
     if dialog is None:
         return False
-    asked_by = transfer_state.control_command or (
+    transferor = transfer_state.control_command or (
         user.aor if user else user_at_host(parse(transfer_state.refer_request).from_uri)
     )
 
-    def name(record: DialogRecord) -> bool:
+    def store_transferor(record: DialogRecord) -> bool:
         record_party_left(
             record, CallEndpoint(record.key, dialog.did, b"", True), transfer_call_key=key
         )
-        record.transferred_by = asked_by
+        record.transferred_by = transferor
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
-    is_stored = dialog.edit_record(name)
+    is_stored = dialog.edit_record(store_transferor)
     if calls.takeover is not None:  # the transfer may be resuming after a crash or failover
         calls.takeover.attach_policy_replay(call, dialog)
     return is_stored

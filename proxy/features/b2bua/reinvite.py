@@ -73,18 +73,18 @@ class Reinvite(TimerOwner):
         """The SDP in the 2xx to this re-INVITE. It is empty after a failure response, because SDP
         in a failure is not an offer (RFC 3261 §21.4.26).
         """
-        reply = self.final_response
-        return b"" if reply is None or reply.status >= 300 else extract_sdp(reply)
+        response = self.final_response
+        return b"" if response is None or response.status >= 300 else extract_sdp(response)
 
     @property
     def response_lacks_offer(self) -> bool:
         """True if this re-INVITE asked for an SDP offer, and the party responded without one but is
         still in the call.
         """
-        reply = self.final_response
-        if reply is None or self.offer or self.received_sdp:
+        response = self.final_response
+        if response is None or self.offer or self.received_sdp:
             return False
-        return reply.status not in STATUSES_UNRELATED_TO_SDP
+        return response.status not in STATUSES_UNRELATED_TO_SDP
 
     def send_reinvite(self) -> None:
         """Send the re-INVITE; after a worker crash, resend it with the stored CSeq."""
@@ -94,11 +94,11 @@ class Reinvite(TimerOwner):
             if transfer_state is None
             else getattr(transfer_state, self.cseq_attribute_name) or self.allocate_cseq()
         )
-        found = self.transfer.bridge_manager.find_party(self.recipient)
-        if found is None or not self.cseq:
+        recipient = self.transfer.bridge_manager.find_party(self.recipient)
+        if recipient is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
-        dialog, record, leg = found
+        dialog, record, leg = recipient
 
         def send(message: Message) -> None:
             self.sent_sdp = extract_sdp(message)
@@ -129,19 +129,21 @@ class Reinvite(TimerOwner):
         """Return a new CSeq for this re-INVITE, and store it in the transfer state; 0 if the call
         is over.
         """
-        taken = [0]
+        allocated_cseq = [0]
 
-        def take(record: DialogRecord) -> bool:
+        def allocate(record: DialogRecord) -> bool:
             leg = record.find_callee(self.recipient.callee_tag)
-            taken[0] = 0 if leg is None else allocate_cseq(leg, self.recipient.is_caller)
-            return taken[0] > 0
+            allocated_cseq[0] = 0 if leg is None else allocate_cseq(leg, self.recipient.is_caller)
+            return allocated_cseq[0] > 0
 
         dialog = self.transfer.bridge_manager.load_dialog(self.recipient.dialog_key)
-        if dialog is None or not dialog.is_live or not dialog.edit_record(take):
+        if dialog is None or not dialog.is_live or not dialog.edit_record(allocate):
             return 0
         return (
-            taken[0]
-            if self.transfer.set_stored_state_fields(**{self.cseq_attribute_name: taken[0]})
+            allocated_cseq[0]
+            if self.transfer.set_stored_state_fields(
+                **{self.cseq_attribute_name: allocated_cseq[0]}
+            )
             else 0
         )
 
@@ -155,16 +157,16 @@ class Reinvite(TimerOwner):
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
             self.transfer.set_stored_state_fields(**{self.cseq_attribute_name: self.cseq})
-        waits = not self.offer and self.received_sdp != b""
+        awaits_answer = not self.offer and self.received_sdp != b""
         bridge_manager = self.transfer.bridge_manager
-        has_moved = is_new and record_reinvite_2xx(
+        has_new_contact = is_new and record_reinvite_2xx(
             bridge_manager, self.recipient, response, self.sent_sdp
         )
-        if has_moved and not waits:  # the prepared ACK has the old Contact
+        if has_new_contact and not awaits_answer:  # the prepared ACK has the old Contact
             self.ack_request = bridge_manager.build_ack(self.recipient, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
-        return waits or self.ack_request is not None
+        return awaits_answer or self.ack_request is not None
 
     def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
@@ -182,9 +184,12 @@ class Reinvite(TimerOwner):
         elif dialog is None or self.final_response is None or not 200 <= status < 300:
             self.on_sdp(b"", b"")
         elif self.offer:
-            answer = self.final_response
+            response = self.final_response
             rewrite_sdp_for_leg(
-                worker, dialog, answer, lambda seen: self.on_sdp(raw_sdp, extract_sdp(seen))
+                worker,
+                dialog,
+                response,
+                lambda rewritten: self.on_sdp(raw_sdp, extract_sdp(rewritten)),
             )
         else:
             self.on_sdp(raw_sdp, raw_sdp)
@@ -212,11 +217,11 @@ class SessionRefreshResponseHandler:
         Return True if this method has sent the ACK itself, which it does if the response changed
         the party's Contact.
         """
-        has_moved = not self.has_received_2xx and record_reinvite_2xx(
+        has_new_contact = not self.has_received_2xx and record_reinvite_2xx(
             self.bridge_manager, self.recipient, response
         )
         self.has_received_2xx |= response.status < 300
-        if has_moved and response.cseq_method == "INVITE":
+        if has_new_contact and response.cseq_method == "INVITE":
             self.ack_request = self.bridge_manager.build_ack(self.recipient, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
@@ -246,20 +251,20 @@ def update_remote_target(record: DialogRecord, call_end: CallEndpoint, contact: 
 
     Return True if the stored Contact changed, and False if the old one is kept.
     """
-    side = find_party_leg(record, call_end)
-    if side is None or contact in (b"", side.contact):
+    party_leg = find_party_leg(record, call_end)
+    if party_leg is None or contact in (b"", party_leg.contact):
         return False
     try:
-        is_hidden = is_private_address(parse_uri(contact).host)
-        is_hidden &= not is_private_address(parse_uri(side.contact).host)
+        is_behind_nat = is_private_address(parse_uri(contact).host)
+        is_behind_nat &= not is_private_address(parse_uri(party_leg.contact).host)
     except BadMessage:
         return False
-    seen = parse_stored_address(side.real_address)
-    if seen is not None:
-        side.real_address = real_address_for_contact(contact, side.contact, seen)
-    elif is_hidden and not side.route_set:  # a policy may have stored the real address
+    real_address = parse_stored_address(party_leg.real_address)
+    if real_address is not None:
+        party_leg.real_address = real_address_for_contact(contact, party_leg.contact, real_address)
+    elif is_behind_nat and not party_leg.route_set:  # a policy may have stored the real address
         return False
-    side.contact = contact
+    party_leg.contact = contact
     return True
 
 

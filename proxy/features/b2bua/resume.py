@@ -62,38 +62,40 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     """
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
-    moved, call_end = (
+    transferee, call_end = (
         transferee_call_end(dialog, transfer_state),
         transfer_state.transferor_endpoint(dialog.key),
     )
-    other, record = bridge_manager.load_dialog(moved.dialog_key), dialog.record()
-    side = find_party_leg(record, call_end)
-    parties = [(record, call_end)] + ([] if other is None else [(other.record(), moved)])
-    transfer_state.refer_listener_id = (
-        0 if side is None else worker.identity.listener_by_socket.get(side.socket, 0)
+    transferee_call, record = bridge_manager.load_dialog(transferee.dialog_key), dialog.record()
+    party_leg = find_party_leg(record, call_end)
+    parties = [(record, call_end)] + (
+        [] if transferee_call is None else [(transferee_call.record(), transferee)]
     )
-    recalls = _is_recall_transfer(dialog, transfer_state)
+    transfer_state.refer_listener_id = (
+        0 if party_leg is None else worker.identity.listener_by_socket.get(party_leg.socket, 0)
+    )
+    is_recall = _is_recall_transfer(dialog, transfer_state)
     user = decode_billed_user(transfer_state.billed_user) or (
         user_billed_for_parking_recall(worker, record, transfer_state.target)
-        if recalls
+        if is_recall
         else billed_user_for_transfer_command(worker, parties)
     )
-    accepted = prepare_target_call(bridge_manager, dialog, transfer_state, user)
-    if accepted is None or side is None:
+    target_call = prepare_target_call(bridge_manager, dialog, transfer_state, user)
+    if target_call is None or party_leg is None:
         bridge_manager.get_or_create_transfer(dialog.key).fail(
             b"481 Call/Transaction Does Not Exist"
         )
         return
-    seen = parse_stored_address(
-        record.source if call_end.is_caller or recalls else side.destination
+    address = parse_stored_address(
+        record.source if call_end.is_caller or is_recall else party_leg.destination
     )
-    source = seen or parse_address(b"127.0.0.1", 0)
+    source = address or parse_address(b"127.0.0.1", 0)
     invite = make_request_billed_to_user(
-        worker, accepted.invite, source, transfer_state.refer_listener_id, accepted.user
+        worker, target_call.invite, source, transfer_state.refer_listener_id, target_call.user
     )
-    if recalls or transfer_state.billed_user:
+    if is_recall or transfer_state.billed_user:
         invite.relay_state.redirect_or_refer_uri = transfer_state.target
-    accepted.inject_invite(invite)
+    target_call.inject_invite(invite)
     invite.run(core.policy)
 
 
@@ -127,9 +129,9 @@ def _is_recall_transfer(dialog: Dialog, transfer_state: TransferState) -> bool:
 
     That is not so if the policy named another recall target with `back_to`.
     """
-    parked = read_parking_state(dialog.encoded_record)
+    parking_state = read_parking_state(dialog.encoded_record)
     return (
-        parked is not None
-        and not parked.recall_uri
-        and transfer_state.control_command == parked.slot
+        parking_state is not None
+        and not parking_state.recall_uri
+        and transfer_state.control_command == parking_state.slot
     )

@@ -96,25 +96,29 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) 
     dialog = None if origin is None else tracker.get_dialog(party.dialog_key)
     if origin is None or dialog is None:
         return sdp
-    name, sent = _party_origin_key(party), [origin]
+    name, sent_origin = _party_origin_key(party), [origin]
 
     def update(payload: bytes) -> dict[bytes, bytes]:
-        known = _stored_origins(payload)
-        last = _decode_origin(known.get(name, b"")) or _initial_sdp_origin(dialog, party)
-        sent[0] = origin
-        if last is not None and (last.is_rewritten or has_bridge_state(payload)):
-            version = last.version + (last.sdp_hash != origin.sdp_hash)
-            sent[0] = last._replace(is_rewritten=True, sdp_hash=origin.sdp_hash, version=version)
-        if known.get(name) == sent[0].encode():
+        origins = _stored_origins(payload)
+        last_origin = _decode_origin(origins.get(name, b"")) or _initial_sdp_origin(dialog, party)
+        sent_origin[0] = origin
+        if last_origin is not None and (last_origin.is_rewritten or has_bridge_state(payload)):
+            version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
+            sent_origin[0] = last_origin._replace(
+                is_rewritten=True, sdp_hash=origin.sdp_hash, version=version
+            )
+        if origins.get(name) == sent_origin[0].encode():
             return {}
         return {
-            SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])
+            SDP_ORIGINS_RECORD_FIELD: encode_pairs(
+                [*(origins | {name: sent_origin[0].encode()}).items()]
+            )
         }
 
     dialog.update_extensions(update)
-    if sent[0].line() == origin.line():
+    if sent_origin[0].line() == origin.line():
         return sdp
-    return ORIGIN_LINE_PATTERN.sub(lambda _: sent[0].line(), sdp, count=1)
+    return ORIGIN_LINE_PATTERN.sub(lambda _: sent_origin[0].line(), sdp, count=1)
 
 
 def _initial_sdp_origin(dialog: Dialog, party: CallEndpoint) -> SdpOrigin | None:
@@ -137,23 +141,23 @@ def store_media_relay_sdp_origins(dialog: Dialog) -> None:
     if not is_media_anchored(dialog):
         return
     record, sdp_by_tag = dialog.record(), load_media_session(dialog).sdp_by_tag
-    sent = {}
+    sent_origins = {}
     for leg in record.callees:
         for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
             origin = (
                 parse_origin(sdp_by_tag[peer_tag].rewritten) if peer_tag in sdp_by_tag else None
             )
             if origin is not None and leg.is_confirmed:
-                sent[_party_origin_key(CallEndpoint(record.key, b"", leg.tag, is_caller))] = (
-                    origin.encode()
-                )
+                sent_origins[
+                    _party_origin_key(CallEndpoint(record.key, b"", leg.tag, is_caller))
+                ] = origin.encode()
 
     def update(payload: bytes) -> dict[bytes, bytes]:
-        known = _stored_origins(payload)
+        origins = _stored_origins(payload)
         return (
             {}
-            if sent.keys() <= known.keys()
-            else {SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(sent | known).items()])}
+            if sent_origins.keys() <= origins.keys()
+            else {SDP_ORIGINS_RECORD_FIELD: encode_pairs([*(sent_origins | origins).items()])}
         )
 
     dialog.update_extensions(update)
@@ -197,8 +201,10 @@ class SdpOriginRewriter:
             )
         party = self.receiver if message.is_request else self.sender
 
-        def finish(seen: Message | None) -> None:
-            callback(None if seen is None else with_next_sdp_version(self.tracker, party, seen))
+        def finish(rewritten: Message | None) -> None:
+            callback(
+                None if rewritten is None else with_next_sdp_version(self.tracker, party, rewritten)
+            )
 
         if media is not None and (current := self.tracker.get_dialog(party.dialog_key)) is not None:
             store_media_relay_sdp_origins(current)
@@ -219,8 +225,8 @@ def with_next_sdp_version(tracker: DialogTracker, party: CallEndpoint, message: 
     with an updated version number.
     """
     sdp = extract_sdp(message)
-    continued = rewrite_sdp_origin(tracker, party, sdp)
-    return message if continued == sdp else with_sdp(message, continued)
+    new_sdp = rewrite_sdp_origin(tracker, party, sdp)
+    return message if new_sdp == sdp else with_sdp(message, new_sdp)
 
 
 def _dialog_call_end(dialog: Dialog, is_caller: bool) -> CallEndpoint:

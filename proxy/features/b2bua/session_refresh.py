@@ -35,8 +35,8 @@ def due_refresh_sdp(record: DialogRecord, transfer_state: TransferState, now: in
         return b""
     if transfer_state.moh_reinvite_cseq or transfer_state.interim_ack_cseq:
         return transfer_state.interim_answer_sdp or transfer_state.moh_offer_sdp
-    other = find_party_leg(record, transfer_state.transferor_endpoint(record.key))
-    return b"" if other is None else other.sdp
+    transferor_leg = find_party_leg(record, transfer_state.transferor_endpoint(record.key))
+    return b"" if transferor_leg is None else transferor_leg.sdp
 
 
 class SessionRefreshReinvite(Reinvite):
@@ -45,12 +45,12 @@ class SessionRefreshReinvite(Reinvite):
     def __init__(
         self,
         transfer: Transfer,
-        moved: CallEndpoint,
+        transferee: CallEndpoint,
         transfer_state: TransferState,
         sdp: bytes,
         on_sdp: SdpCallback,
     ) -> None:
-        super().__init__(transfer, moved, "session_refresh_cseq", sdp, on_sdp)
+        super().__init__(transfer, transferee, "session_refresh_cseq", sdp, on_sdp)
         self.cseq = transfer_state.session_refresh_cseq
         # other SDPs are stored as the media relay rewrote them
         self.uses_media_relay = (
@@ -63,17 +63,17 @@ class SessionRefreshReinvite(Reinvite):
             super().send_reinvite()
             return
         self.cseq = self.cseq or self.allocate_cseq()
-        found, to_caller = (
+        party, to_caller = (
             self.transfer.bridge_manager.find_party(self.recipient),
             self.recipient.is_caller,
         )
-        if found is None or not self.cseq:
+        if party is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
         arguments = "INVITE", self.cseq, self.on_final_status
-        content = RequestContent(reinvite_timer_headers(found.record, to_caller), self.offer)
+        content = RequestContent(reinvite_timer_headers(party.record, to_caller), self.offer)
         self.transfer.in_dialog_sender.send_in_dialog_request(
-            found.record, found.leg, to_caller, *arguments, content, None, self.on_response
+            party.record, party.leg, to_caller, *arguments, content, None, self.on_response
         )
 
     def on_final_status(self, status: int) -> None:
@@ -82,15 +82,17 @@ class SessionRefreshReinvite(Reinvite):
         """
         transfer = self.transfer
 
-        def note(record: DialogRecord, transfer_state: TransferState) -> bool:
-            transfer_state.session_refresh_cseq, soon = (
+        def record_refresh(record: DialogRecord, transfer_state: TransferState) -> bool:
+            transfer_state.session_refresh_cseq, retry_after_s = (
                 0,
                 GLARE_RETRY_S if status in GLARE_STATUSES else 0,
             )
-            record_session_refresh(record, self.recipient.is_caller, transfer.worker.wall, soon)
+            record_session_refresh(
+                record, self.recipient.is_caller, transfer.worker.wall, retry_after_s
+            )
             return True
 
-        transfer.update_stored_state(note)
+        transfer.update_stored_state(record_refresh)
         if status in DIALOG_GONE_STATUSES:
             transfer.bridge_manager.end_call(
                 self.recipient.dialog_key, EndReason.REINVITE_PING_TIMEOUT

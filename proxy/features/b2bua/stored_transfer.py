@@ -71,12 +71,12 @@ class StoredTransfer(TimerOwner):
         Without arguments, only record that a worker is still handling the transfer.
         """
 
-        def put(record: DialogRecord, transfer_state: TransferState) -> bool:
+        def set_fields(record: DialogRecord, transfer_state: TransferState) -> bool:
             for name, value in values.items():
                 setattr(transfer_state, name, value)
             return True
 
-        return self.update_stored_state(put)
+        return self.update_stored_state(set_fields)
 
     def advance_state_machine(self, event: TransferEvent, **values: bytes | int) -> bool:
         """Apply an event to the transfer's state machine and store the new step.
@@ -85,14 +85,14 @@ class StoredTransfer(TimerOwner):
         at the current step.
         """
 
-        def put(record: DialogRecord, transfer_state: TransferState) -> bool:
+        def apply_event(record: DialogRecord, transfer_state: TransferState) -> bool:
             if not apply_transfer_event(transfer_state, event):
                 return False
             for name, value in values.items():
                 setattr(transfer_state, name, value)
             return True
 
-        return self.update_stored_state(put)
+        return self.update_stored_state(apply_event)
 
     def end_music_on_hold(self) -> None:
         """End the call to the music-on-hold server, if there is one."""

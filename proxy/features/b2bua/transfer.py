@@ -198,15 +198,17 @@ class Transfer(TransferorDialog):
 
     def _last_target_cseq(self, transfer_state: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
-        new = self.bridge_manager.load_dialog(transfer_state.target_call_key)
+        target_call = self.bridge_manager.load_dialog(transfer_state.target_call_key)
         leg = (
-            None if new is None else new.record().find_callee(transfer_state.target_call_callee_tag)
+            None
+            if target_call is None
+            else target_call.record().find_callee(transfer_state.target_call_callee_tag)
         )
         return 0 if leg is None else last_sent_cseq(leg, bool(transfer_state.target_is_caller))
 
     def _offer_target_sdp_to_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""
-        number = (
+        cseq = (
             transfer_state.transferee_reinvite_cseq
             if transfer_state.step == STEP_REINVITING_TRANSFEREE
             else 0
@@ -216,7 +218,7 @@ class Transfer(TransferorDialog):
             target_call_callee_tag=transfer_state.target_call_callee_tag,
             target_sdp=transfer_state.target_sdp,
             target_ack_cseq=transfer_state.target_ack_cseq,
-            transferee_reinvite_cseq=number,
+            transferee_reinvite_cseq=cseq,
         ):
             self._ack_target()
             self._reinvite_transferee()
@@ -231,13 +233,13 @@ class Transfer(TransferorDialog):
         if transfer_state.failure_reason:
             self.abort_after_target_answered(transfer_state.failure_reason)
         elif not transfer_state.target_sdp:
-            moved = transferee_call_end(dialog, transfer_state)
-            other = self.bridge_manager.load_dialog(moved.dialog_key)
+            transferee = transferee_call_end(dialog, transfer_state)
+            transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
             offer = transfer_state.transferee_updated_sdp or (
-                reusable_sdp_offer(other, moved) if other else b""
+                reusable_sdp_offer(transferee_call, transferee) if transferee_call else b""
             )
             name = connected_line_header(
-                self.bridge_manager.tracker, moved, transfer_state.refer_request
+                self.bridge_manager.tracker, transferee, transfer_state.refer_request
             )
             if not request_target_offer(self.bridge_manager, self.key, transfer_state, offer, name):
                 self.fail(b"481 Call/Transaction Does Not Exist")
@@ -256,9 +258,9 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        moved = transferee_call_end(dialog, transfer_state)
+        transferee = transferee_call_end(dialog, transfer_state)
         if transfer_state.has_transferor_left:
-            self.control_media_relay_music(moved, stop_music)
+            self.control_media_relay_music(transferee, stop_music)
         if transfer_state.is_bye_pending:
             self.abort_after_target_answered(b"487 Request Terminated")
         elif has_transferee_accepted_target_sdp(transfer_state):
@@ -271,7 +273,7 @@ class Transfer(TransferorDialog):
         ):
             return  # the target's SDP answered the transferee's open offer
         elif not self.answer_pending_offer(b"", self._reinvite_transferee):
-            TransfereeReinvite(self, moved, transfer_state).send_reinvite()
+            TransfereeReinvite(self, transferee, transfer_state).send_reinvite()
 
     def request_transferee_offer(self, on_sdp: SdpCallback) -> None:
         """Ask the transferee for an SDP offer, and pass it to the callback `on_sdp`.
@@ -370,19 +372,19 @@ class Transfer(TransferorDialog):
         dialog, transfer_state = self.load_dialog_and_state()
         if dialog is None or transfer_state is None:
             return
-        found = self.bridge_manager.find_party(transfer_state.target_endpoint)
-        other = self.bridge_manager.load_dialog(
+        party = self.bridge_manager.find_party(transfer_state.target_endpoint)
+        transferee_call = self.bridge_manager.load_dialog(
             transferee_call_end(dialog, transfer_state).dialog_key
         )
-        if found is None or other is None or not found.dialog.is_live:
+        if party is None or transferee_call is None or not party.dialog.is_live:
             self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
             self.abort_after_target_answered(b"487 Request Terminated")
             return
-        new, record, leg = found
+        target_call, record, leg = party
         is_caller = transfer_state.target_endpoint.is_caller
-        number = last_sent_cseq(leg, is_caller)
+        cseq = last_sent_cseq(leg, is_caller)
 
-        def compare(message: Message) -> None:
+        def on_transferee_sdp(message: Message) -> None:
             sdp = extract_sdp(message)
             if not transfer_state.needs_transferee_offer and is_sdp_compatible(
                 sdp, transfer_state.sdp_offered_to_target, transfer_state.target_sdp
@@ -391,19 +393,20 @@ class Transfer(TransferorDialog):
             else:
                 update_target_sdp(self, sdp)
 
-        def pass_on(message: Message) -> None:
-            ack = request_for_media_relay(
-                record, leg, is_caller, "ACK", number, extract_sdp(message)
-            )
+        def pass_to_target(message: Message) -> None:
+            ack = request_for_media_relay(record, leg, is_caller, "ACK", cseq, extract_sdp(message))
             rewrite_sdp_for_leg(
-                self.worker, new, ack, lambda seen: self.start_bridging(number, extract_sdp(seen))
+                self.worker,
+                target_call,
+                ack,
+                lambda rewritten: self.start_bridging(cseq, extract_sdp(rewritten)),
             )
 
         rewrite_sdp_for_leg(
             self.worker,
-            other,
+            transferee_call,
             response,
-            compare if transfer_state.sdp_offered_to_target else pass_on,
+            on_transferee_sdp if transfer_state.sdp_offered_to_target else pass_to_target,
         )
 
     def yield_to_target_reinvite(self, key: bytes) -> bool:
@@ -498,15 +501,15 @@ class Transfer(TransferorDialog):
                 dialog, bye_end_reason(bool(transfer_state.transferor_is_caller))
             )
             return
-        parked = read_parking_state(dialog.encoded_record)
+        parking_state = read_parking_state(dialog.encoded_record)
         close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
-        if parked is not None and transfer_state.is_caller_replaced(self.key):
+        if parking_state is not None and transfer_state.is_caller_replaced(self.key):
             self.worker.transaction_layer.timers.start(
                 self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, close_once, 0
             )
         # the call was parked at a media server
-        elif parked is not None and not parked.local_to_tag:
+        elif parking_state is not None and not parking_state.local_to_tag:
             free_parking_slot(dialog)
         if transfer_state.has_transferor_left or not self._send_bye_to_transferor(
             close_once.on_final_status
@@ -542,9 +545,11 @@ class Transfer(TransferorDialog):
         """
         _, transfer_state = self.load_dialog_and_state()
         log = self.worker.log
-        write = log.warning if status[:3] in (b"401", b"403", b"407") else log.info
+        log_method = log.warning if status[:3] in (b"401", b"403", b"407") else log.info
         target = b"" if transfer_state is None else transfer_state.target
-        write("transfer failed", call_id=self.key.partition(b"\0")[0], target=target, status=status)
+        log_method(
+            "transfer failed", call_id=self.key.partition(b"\0")[0], target=target, status=status
+        )
 
     def _recall_transferor(self) -> bool:
         """After a failed transfer, start calling back the transferor, who has already hung up.
@@ -552,20 +557,20 @@ class Transfer(TransferorDialog):
         Return False if the transferor is not to be called back.
         """
 
-        def replace(record: DialogRecord) -> bool:
-            failed = TransferState.decode(record.transfer_state)
+        def store_recall(record: DialogRecord) -> bool:
+            failed_state = TransferState.decode(record.transfer_state)
             if record.state == DialogState.DELETED or record.flags & FLAG_END_REQUESTED:
                 return False
-            if not failed.has_transferor_left or not may_recall_transferor(failed):
+            if not failed_state.has_transferor_left or not may_recall_transferor(failed_state):
                 return False
-            transfer_state = build_recall_transfer_state(self.worker.signer, self.key, failed)
-            transfer_state.step = failed.step
+            transfer_state = build_recall_transfer_state(self.worker.signer, self.key, failed_state)
+            transfer_state.step = failed_state.step
             return apply_transfer_event(
                 transfer_state, TransferEvent.RECALL_TRANSFEROR
             ) and self.bridge_manager.store_transfer_and_next_check(record, transfer_state)
 
         dialog = self.load_dialog()
-        if dialog is None or self.has_stopped_running or not dialog.edit_record(replace):
+        if dialog is None or self.has_stopped_running or not dialog.edit_record(store_recall):
             return False
         self.stop_running_on_worker()
         self.in_dialog_sender.run_pending_dialog_actions(self.key)
@@ -596,9 +601,9 @@ class Transfer(TransferorDialog):
             )
             self.music_on_hold.reconnect_transferor(transfer_state)
             return
-        left: list[TransferState] = []
+        abandoned: list[TransferState] = []
 
-        def leave(record: DialogRecord, transfer_state: TransferState) -> bool:
+        def record_departure(record: DialogRecord, transfer_state: TransferState) -> bool:
             if transfer_state.has_transferor_left and not record.bridge_state:
                 record_party_left(record, transfer_state.transferor_endpoint(record.key))
             # the transferee is in another dialog
@@ -606,14 +611,14 @@ class Transfer(TransferorDialog):
                 record, bool(transfer_state.transferor_is_caller)
             ):
                 mark_leg_ended(record, transfer_state.callee_tag, self.worker.wall_ms)
-            left[:] = [transfer_state] if transfer_state.has_transferor_left else []
+            abandoned[:] = [transfer_state] if transfer_state.has_transferor_left else []
             return True
 
-        self.update_stored_state(leave)
+        self.update_stored_state(record_departure)
         self.close()
-        if left:
+        if abandoned:
             self.bridge_manager.end_call(
-                self.key, bye_end_reason(bool(left[0].transferor_is_caller))
+                self.key, bye_end_reason(bool(abandoned[0].transferor_is_caller))
             )
 
     # -- hang-ups ---------------------------------------------------------------------------------

@@ -61,19 +61,19 @@ class TransferorDialog(StoredTransfer):
             cseqs[:] = [transfer_state.notify_cseq, transfer_state.refer_cseq]
             return True
 
-        once = OneShotCallback(on_done)
+        callback = OneShotCallback(on_done)
         if not self.update_stored_state(assign_cseq):
-            once.on_final_status(0)
+            callback.on_final_status(0)
             return
         headers, body = refer_notify_content(cseqs[1], status, on_done is not None)
         if on_done is not None:
             self.worker.transaction_layer.timers.start(
-                self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, once, 0
+                self.worker.now, TRANSFEROR_RESPONSE_TIMEOUT_S, callback, 0
             )
         self._send_to_transferor(
             "NOTIFY",
             cseqs[0],
-            once.on_final_status,
+            callback.on_final_status,
             RequestContent(headers, body, SIPFRAG_CONTENT_TYPE),
         )
 
@@ -124,15 +124,15 @@ class TransferorDialog(StoredTransfer):
     ) -> bool:
         """Send an in-dialog request to the transferor; return False if its leg is gone."""
         _, transfer_state = self.load_dialog_and_state()
-        found = (
+        party = (
             None
             if transfer_state is None
             else self.bridge_manager.find_party(transfer_state.transferor_endpoint(self.key))
         )
-        if transfer_state is None or found is None:
+        if transfer_state is None or party is None:
             return False
-        to = found.record, found.leg, bool(transfer_state.transferor_is_caller)
-        self.in_dialog_sender.send_in_dialog_request(*to, method, cseq, on_status, content)
+        recipient = party.record, party.leg, bool(transfer_state.transferor_is_caller)
+        self.in_dialog_sender.send_in_dialog_request(*recipient, method, cseq, on_status, content)
         return True
 
     def on_transferor_hung_up(self) -> None:
@@ -157,15 +157,17 @@ class TransferorDialog(StoredTransfer):
         `action` is the function that starts or stops it. Nothing happens if the call has no media
         relay.
         """
-        other, media = (
+        transferee_call, media = (
             self.bridge_manager.load_dialog(transferee.dialog_key),
             self.worker.features.get(MediaAnchor),
         )
-        if other is not None and media is not None:
+        if transferee_call is not None and media is not None:
             action(
                 media,
-                other,
-                dialog_caller_tag(other) if transferee.is_caller else transferee.callee_tag,
+                transferee_call,
+                dialog_caller_tag(transferee_call)
+                if transferee.is_caller
+                else transferee.callee_tag,
             )
 
 

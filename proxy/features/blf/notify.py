@@ -62,9 +62,9 @@ class NotifySender:
             return
         self.worker.counters.add(NOTIFIES, 1)
         branch_seed = b"%b %d" % (name, notification.cseq)
-        answered = partial(self._on_notify_result, notification)
+        on_result = partial(self._on_notify_result, notification)
         build = partial(notification.build_request, dialog_routing)
-        request = NotifyRequest(self.worker, "NOTIFY", branch_seed, build, answered)
+        request = NotifyRequest(self.worker, "NOTIFY", branch_seed, build, on_result)
         self.in_flight_notifies[name] = request
         request.send_to(dialog_routing.next_hop, dialog_routing.socket)
         if notification.cseq <= MAX_INITIAL_NOTIFY_CSEQ:

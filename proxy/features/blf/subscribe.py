@@ -45,22 +45,24 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
     if not message.to_tag and needs_authentication(request) and await authenticate(request) is None:
         return True
     domains, wall = request.worker.registrar.rules.domains, request.worker.wall
-    watched = parse_uri(message.to_uri)
+    watched_uri = parse_uri(message.to_uri)
     # A refresh is addressed to our Contact, so only To has the domain.
-    home = (
-        domains.local_domain_for_host(watched.host)
+    domain = (
+        domains.local_domain_for_host(watched_uri.host)
         or domains.local_domain_for_host(request.uri.host)
         or b""
     )
-    aor, name = aor_key(request.uri, home), subscription_id(message.call_id, message.from_tag)
-    known = subscriptions.find_subscription(aor, name)
-    if known is None:
+    aor, name = aor_key(request.uri, domain), subscription_id(message.call_id, message.from_tag)
+    existing = subscriptions.find_subscription(aor, name)
+    if existing is None:
         aor = await _resolve_watched_aor(request, aor) or b""
-        known = subscriptions.find_subscription(aor, name) if aor else None
+        existing = subscriptions.find_subscription(aor, name) if aor else None
     if message.to_tag:
-        status = 0 if known is not None and _matches_subscription(message, known, wall) else 481
+        status = (
+            0 if existing is not None and _matches_subscription(message, existing, wall) else 481
+        )
     elif not allow_anyone and not is_same_tenant(
-        request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or home
+        request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or domain
     ):
         status = 403
     else:
@@ -69,10 +71,10 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
         request.reply(status)
         return True
     seconds = requested_expires(message)
-    if known is None or message.cseq > known.cseq:  # otherwise a retransmission
-        watcher = _build_subscription(request, known, wall + seconds)
+    if existing is None or message.cseq > existing.cseq:  # otherwise a retransmission
+        watcher = _build_subscription(request, existing, wall + seconds)
         try:
-            _store_subscription(request, subscriptions, aor, watcher, known is None)
+            _store_subscription(request, subscriptions, aor, watcher, existing is None)
         except (TableFull, LockTimeout) as error:
             _reject_subscription(request, aor, error)
             return True
@@ -180,9 +182,9 @@ def _matches_subscription(message: Message, existing: Binding, now: int) -> bool
     """Return True if a SUBSCRIBE belongs to the stored subscription `existing`, and either that
     subscription is still live or the SUBSCRIBE is a retransmission.
     """
-    is_last = message.cseq <= existing.cseq
+    is_retransmission = message.cseq <= existing.cseq
     return existing.extensions.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
-        is_last or existing.is_live(now)
+        is_retransmission or existing.is_live(now)
     )
 
 

@@ -60,13 +60,15 @@ cdef class CallTracker(DialogObserver):
     cdef public bint stores_sdp
     @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
     cdef int before_forward(self, Relay relay) except -1
-    @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, first_branch=bytes,
-                   real_address=bytes, listener=Address, account=bytes)
+    @cython.locals(
+        message=Message, source=Address, outer_dialog=Dialog, dialog=Dialog, first_branch=bytes,
+        real_address=bytes, listener=Address, account=bytes,
+    )
     cpdef bint create_dialog(self, Relay relay, unsigned int flags, unsigned int lifetime_s,
                      bytes sharing_tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
     cdef _store_rewritten_headers(self, Relay relay)
-    @cython.locals(found=Dialog)
+    @cython.locals(dialog=Dialog)
     cpdef Dialog find_dialog(self, Relay relay)
     @cython.locals(method=str, status=int)
     cdef int on_in_dialog_request(self, Relay relay, Dialog dialog) except -1
@@ -74,7 +76,7 @@ cdef class CallTracker(DialogObserver):
     cdef on_invite_rejected(self, Relay relay, int status)
     @cython.locals(dialog=Dialog)
     cdef on_branches_changed(self, BranchOwner fork)
-    @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
+    @cython.locals(dialog=Dialog, store=DialogStore, payload=bytes)
     cdef bint is_handled_by_peer_node(
         self, Relay relay, bint has_response, list unresponsive_branches
     ) except *

@@ -191,9 +191,11 @@ class CallTracker(DialogObserver):
         if message.via_count > 1:
             # a spiral: the dialog created on the first pass covers this pass too
             first_branch = via_branch_before_spiral(relay)
-            outer = self.tracker.match_invite(message, first_branch) if first_branch else None
-            if outer is not None and outer.is_live:
-                relay.did = outer.did
+            outer_dialog = (
+                self.tracker.match_invite(message, first_branch) if first_branch else None
+            )
+            if outer_dialog is not None and outer_dialog.is_live:
+                relay.did = outer_dialog.did
                 return True
         listener: Address = self.worker.identity.listeners[relay.listener]
         real_address = caller_real_address(message, source)
@@ -245,12 +247,12 @@ class CallTracker(DialogObserver):
     def find_dialog(self, relay: Relay) -> Dialog | None:
         """Return a request's dialog; None if it is unknown or the dialog ID does not match."""
         if relay.dialog is None:
-            found = self.tracker.match_dialog(relay.message, relay.did)
-            if found is None and relay.did:
-                found = recover_unreplicated_dialog(self.tracker, relay)
-            elif found is not None and found.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
-                infer_missed_2xx(found, relay.message.method)
-            relay.dialog = found
+            dialog = self.tracker.match_dialog(relay.message, relay.did)
+            if dialog is None and relay.did:
+                dialog = recover_unreplicated_dialog(self.tracker, relay)
+            elif dialog is not None and dialog.encoded_record[STATE_OFFSET] < STATE_ANSWERED:
+                infer_missed_2xx(dialog, relay.message.method)
+            relay.dialog = dialog
         return relay.dialog
 
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
@@ -385,19 +387,19 @@ class CallTracker(DialogObserver):
         dialog, store = relay.dialog, self.tracker.store
         if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.anycast:
             return False
-        found = store.read_record(dialog.key)[0]
-        if found is None or format_dialog_id(found) != dialog.did:
+        payload = store.read_record(dialog.key)[0]
+        if payload is None or format_dialog_id(payload) != dialog.did:
             return False
-        if get_u64(found, ANSWERED_MS_OFFSET) > 0:
+        if get_u64(payload, ANSWERED_MS_OFFSET) > 0:
             return True
-        if has_response or found[STATE_OFFSET] == STATE_UNCONFIRMED:
+        if has_response or payload[STATE_OFFSET] == STATE_UNCONFIRMED:
             return False
         if (
-            found[STATE_OFFSET] == STATE_DELETED
-            or get_u16(found, OWNER_NODE_OFFSET) != store.rules.node
+            payload[STATE_OFFSET] == STATE_DELETED
+            or get_u16(payload, OWNER_NODE_OFFSET) != store.rules.node
         ):
             return True
-        return is_ringing_on_peer(decode(dialog.key, found), unresponsive_branches)
+        return is_ringing_on_peer(decode(dialog.key, payload), unresponsive_branches)
 
     def take_over_invite(self, invite: Message) -> None:
         """Take over an INVITE from a crashed worker or node.
@@ -572,8 +574,8 @@ class CallTracker(DialogObserver):
             return
         store = dialog.store
         if store.rules.anycast and message is None and not branch.has_provisional_response:
-            found = store.read_record(dialog.key)[0]
-            if found is not None and is_ringing_on_peer(decode(dialog.key, found), [branch]):
+            payload = store.read_record(dialog.key)[0]
+            if payload is not None and is_ringing_on_peer(decode(dialog.key, payload), [branch]):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
         phone, now_ms = branch_endpoint(branch), store.wall_ms
@@ -619,9 +621,9 @@ class CallTracker(DialogObserver):
         """
         if (
             self.bridge_manager is not None
-            and (crossed := self.bridge_manager.translate_response(response)) is not None
+            and (translated := self.bridge_manager.translate_response(response)) is not None
         ):
-            message: Message = crossed
+            message: Message = translated
             return message
         restored = restore_response_cseq(self.tracker, response)
         if restored is response and response.cseq_method == "INVITE":
@@ -718,15 +720,15 @@ def _store_dialog_sdp(
     dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
 ) -> None:
     """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""
-    of_caller = b"" if caller is None else storable_sdp(caller)
-    of_callee = b"" if callee is None else storable_sdp(callee)
+    caller_sdp = b"" if caller is None else storable_sdp(caller)
+    callee_sdp = b"" if callee is None else storable_sdp(callee)
 
     def edit(record: DialogRecord) -> bool:
         leg = record.find_callee(tag)
-        if leg is None or not (of_caller or of_callee):
+        if leg is None or not (caller_sdp or callee_sdp):
             return False
-        record.caller.sdp = of_caller or record.caller.sdp
-        leg.sdp = of_callee or leg.sdp
+        record.caller.sdp = caller_sdp or record.caller.sdp
+        leg.sdp = callee_sdp or leg.sdp
         return True
 
     dialog.edit_record(edit)

@@ -33,8 +33,8 @@ def stage_callee_cdr_fields(
         if target.methods:  # an earlier branch may have stored one
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
     if target.aor and not _to_uri_matches_aor(relay, target.aor):
-        known = dialog.staged_extension_fields or {}
-        dialog.staged_extension_fields = {**known, b"answered_by": target.aor}
+        staged = dialog.staged_extension_fields or {}
+        dialog.staged_extension_fields = {**staged, b"answered_by": target.aor}
 
 
 def _to_uri_matches_aor(relay: Relay, aor: bytes) -> bool:

@@ -12,10 +12,10 @@ from proxy.sip.message cimport Message, parse
 
 cdef int CSEQ
 
-@cython.locals(message=Message, number="unsigned int", changes=HeaderChanges)
+@cython.locals(message=Message, cseq="unsigned int", changes=HeaderChanges)
 cpdef shift_request_cseq(Relay relay, Dialog dialog)
 cpdef restore_refer_event_id(Relay relay, Dialog dialog)
-@cython.locals(dialog=Dialog, number="unsigned int")
+@cython.locals(dialog=Dialog, cseq="unsigned int")
 cpdef Message restore_response_cseq(DialogTracker tracker, Message response)
 @cython.locals(leg=Py_ssize_t, draft=bytearray)
 cpdef bytearray _with_initial_cseq_shift(

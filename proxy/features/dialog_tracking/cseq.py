@@ -44,21 +44,21 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     message = relay.message
     if dialog.from_caller and CSEQ_OFFSET_ROUTE_PARAM in relay.flow_tokens:
         _store_shift_from_route(relay, dialog)
-    number = forwarded_cseq(
+    cseq = forwarded_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
     )
-    if number == message.cseq or relay.original_cseq:
+    if cseq == message.cseq or relay.original_cseq:
         return
     relay.original_cseq = message.cseq
     changes = relay.header_changes()
     changes.set_line_value(
-        message.first_header_index(CSEQ), b"%d %b" % (number, message.method.encode())
+        message.first_header_index(CSEQ), b"%d %b" % (cseq, message.method.encode())
     )
     if message.method in METHODS_REFERRING_TO_OWN_CSEQ:
-        as_sent = partial(
+        map_cseq = partial(
             forwarded_cseq, dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller
         )
-        for index, value in shift_cseq_references(message, as_sent).items():
+        for index, value in shift_cseq_references(message, map_cseq).items():
             changes.set_line_value(index, value)
 
 
@@ -82,8 +82,8 @@ def add_safety_margin_to_bye_cseq(relay: Relay, dialog: Dialog) -> None:
     that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
     if dialog.commit_stamp == UNREPLICATED_COMMIT_STAMP or dialog.store.is_split_brain():
-        number = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
-        increase_cseq(relay, min(number + BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
+        cseq = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
+        increase_cseq(relay, min(cseq + BYE_CSEQ_SAFETY_MARGIN, MAX_CSEQ) - relay.message.cseq)
 
 
 def record_initial_cseq_shift(
@@ -121,10 +121,10 @@ def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:
     This is needed if the REFER was forwarded with another CSeq. `dialog` is the dialog as matched
     for the NOTIFY's sender.
     """
-    as_came = partial(
+    map_cseq = partial(
         original_cseq, dialog.encoded_record, dialog.callee_leg_offset, dialog.from_caller
     )
-    for index, value in shift_cseq_references(relay.message, as_came).items():
+    for index, value in shift_cseq_references(relay.message, map_cseq).items():
         relay.header_changes().set_line_value(index, value)
 
 
@@ -133,7 +133,7 @@ def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
     dialog = tracker.match_dialog(response)
     if dialog is None:
         return response
-    number = original_cseq(
+    cseq = original_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, response.cseq
     )
-    return response if number == response.cseq else response_with_cseq(response, number)
+    return response if cseq == response.cseq else response_with_cseq(response, cseq)

@@ -48,14 +48,14 @@ def end_early_legs(
     The callee is identified by its To `tag`, or by `phone`, a pair of Contact and destination
     address.
     """
-    ringing = [leg for leg in record.callees if leg.state == DialogState.EARLY]
-    over = [
+    early_legs = [leg for leg in record.callees if leg.state == DialogState.EARLY]
+    ended_legs = [
         leg
-        for leg in ringing
+        for leg in early_legs
         if leg.tag == tag or (normalize_contact(leg.contact), leg.destination) == phone
     ]
-    for leg in over:
+    for leg in ended_legs:
         leg.state = DialogState.DELETED
         if not leg.flags & LEG_FLAG_BYE_SEEN:  # otherwise it was answered through another node
             leg.ended_at_ms, leg.end_reason = now_ms, EndReason.FAILED
-    return len(over) > 0
+    return len(ended_legs) > 0

@@ -51,8 +51,8 @@ def store_callee_privacy(dialog: Dialog, response: Message) -> None:
 
 def stored_identity_headers(dialog: Dialog, party: CallEndpoint) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
-    known = dict(decode_pairs(read_extension_field(dialog.encoded_record, IDENTITY_HEADERS_FIELD)))
-    return known.get(b"" if party.is_caller else party.callee_tag[:MAX_TAG_BYTES], b"")
+    stored = dict(decode_pairs(read_extension_field(dialog.encoded_record, IDENTITY_HEADERS_FIELD)))
+    return stored.get(b"" if party.is_caller else party.callee_tag[:MAX_TAG_BYTES], b"")
 
 
 def requests_privacy(lines: bytes) -> bool:
@@ -78,9 +78,9 @@ def _privacy_line(changes: HeaderChanges) -> bytes:
 
 def _store_identity_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
     def update(payload: bytes) -> dict[bytes, bytes]:
-        known = dict(decode_pairs(read_extension_field(payload, IDENTITY_HEADERS_FIELD)))
-        if known.get(name, b"") == lines:
+        stored = dict(decode_pairs(read_extension_field(payload, IDENTITY_HEADERS_FIELD)))
+        if stored.get(name, b"") == lines:
             return {}
-        return {IDENTITY_HEADERS_FIELD: encode_pairs([*(known | {name: lines}).items()])}
+        return {IDENTITY_HEADERS_FIELD: encode_pairs([*(stored | {name: lines}).items()])}
 
     dialog.update_extensions(update)

@@ -40,11 +40,11 @@ def track_call(
         return False
     if relay.dialog is not None:
         relay.dialog.cancelled = request.cancelled
-        context = request.fork  # of a failed `relay()`, which may be the last
-        if context is not None and context.final_status:
-            calls.on_invite_rejected(relay, context.final_status)
-        elif context is not None and not context.open_branch_count:
-            context.dialog_observer = calls
+        fork = request.fork  # of a failed `relay()`, which may be the last
+        if fork is not None and fork.final_status:
+            calls.on_invite_rejected(relay, fork.final_status)
+        elif fork is not None and not fork.open_branch_count:
+            fork.dialog_observer = calls
     return True
 
 
@@ -60,12 +60,12 @@ def add_to_profile(
             return False
         dialog = request._dialog()
     if dialog is not None and (limit is None or limit > 0):
-        joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)
-        if joined:
+        has_joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)
+        if has_joined:
             return True
-        recheck = request.worker.features.get(SplitBrainCallLimitCheck)
-        if recheck is not None and limit:
-            recheck.on_limit_reached(request, as_bytes(name), as_bytes(value))
+        limit_check = request.worker.features.get(SplitBrainCallLimitCheck)
+        if limit_check is not None and limit:
+            limit_check.on_limit_reached(request, as_bytes(name), as_bytes(value))
     request.rejected_by = REJECTED_BY_CALL_LIMIT + as_bytes(name)
     return False
 

@@ -174,13 +174,13 @@ class CallReplay(TimerOwner):
         outcome = request.outcome
         if fork.open_branch_count and deadline_ms and outcome is not None:
             # Whole seconds keep the number of timer queues small.
-            left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_RESPONSE_TIMEOUT_S)
+            remaining_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_RESPONSE_TIMEOUT_S)
             if (
                 self._must_confirm_ring_timeout(deadline_ms)
                 and len(ringing_branches(fork)) == fork.open_branch_count
             ):
-                left_s = BRANCH_RESTORE_POLL_S
-            outcome.set_timeout(fork, left_s, worker.now)
+                remaining_s = BRANCH_RESTORE_POLL_S
+            outcome.set_timeout(fork, remaining_s, worker.now)
         fork.relay_deadline_ms = deadline_ms
         if not (
             request.stored_invite_replay or self.cancel_reason is None or self._waits_for_media()

@@ -42,7 +42,9 @@ def must_confirm_ring_timeout(dialog: Dialog) -> bool:
 
 def ringing_branches(fork: Fork) -> list[Branch]:
     """Return a fork's branches that have had a provisional response but no final one."""
-    return [each for each in fork.branches if each.state == PROCEEDING and not each.is_timed_out]
+    return [
+        branch for branch in fork.branches if branch.state == PROCEEDING and not branch.is_timed_out
+    ]
 
 
 class RingTimeoutConfirmation(TimerOwner):
@@ -74,7 +76,9 @@ class RingTimeoutConfirmation(TimerOwner):
         silently and the call is left to the peer node, or the policy continues with a ring timeout.
         """
         fork = self.fork
-        unconfirmed = [each for each in self.branches if each.state != FINAL_RESPONSE_RECEIVED]
+        unconfirmed = [
+            branch for branch in self.branches if branch.state != FINAL_RESPONSE_RECEIVED
+        ]
         if fork.final_status or fork.cancelled or not unconfirmed:
             return
         if self.should_drop_fork(any(map(self._has_responded_to_cancel, unconfirmed))):

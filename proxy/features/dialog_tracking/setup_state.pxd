@@ -17,7 +17,7 @@ cdef Py_ssize_t MAX_SETUP_STATE_BYTES, CALL_BLOCK_HEADER_BYTES, BRANCH_BLOCK_HEA
 cdef int FLAGS_OFFSET, FLAG_HAS_BRIDGE_STATE
 cdef bytearray _encode_buffer
 
-@cython.locals(request=ServerRequest, encoded=bytes, latest=Branch)
+@cython.locals(request=ServerRequest, encoded=bytes, last_branch=Branch)
 cpdef store_setup_state(Dialog dialog, Fork fork, unsigned int pid)
 cpdef discard_setup_state(Dialog dialog)
 cpdef copy_route(Target target, Target stored)
@@ -25,7 +25,7 @@ cpdef copy_route(Target target, Target stored)
     p="unsigned char *", offset=Py_ssize_t, call_end=Py_ssize_t, branch=Branch, text=bytes
 )
 cdef bytes _encode_setup_state(ServerRequest request, Fork fork, unsigned int pid)
-@cython.locals(target=Target, destination=Address, offset=Py_ssize_t, has_room=bint)
+@cython.locals(target=Target, destination=Address, offset=Py_ssize_t, fits=bint)
 cdef Py_ssize_t _put_branch(
     unsigned char *buffer, Py_ssize_t start, Branch branch, bytes gateway) except -1
 @cython.locals(size=Py_ssize_t)

@@ -95,9 +95,9 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
     if encoded == read_extension(dialog.encoded_record, SETUP_STATE_FIELD):
         return
     if fork.relay.gateways_tried is not None and dialog.staged_extension_fields is None:
-        latest = fork.branches[-1]
-        dialog.staged_extension_fields = gateway_cdr_fields(fork.relay, latest.target)
-        if latest.target is not fork.relay.gateways_tried[-1][0]:
+        last_branch = fork.branches[-1]
+        dialog.staged_extension_fields = gateway_cdr_fields(fork.relay, last_branch.target)
+        if last_branch.target is not fork.relay.gateways_tried[-1][0]:
             # until the answer says whose it is
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
     dialog.set_extension(SETUP_STATE_FIELD, encoded)
@@ -231,8 +231,8 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     offset = _put_string(buffer, offset, target.aor)
     offset = _put_string(buffer, offset, gateway)
     # The status alone is enough to continue, so responses give way to further branches.
-    has_room = offset + len(branch.failure_response) < MAX_SETUP_STATE_BYTES // 2
-    offset = _put_string(buffer, offset, branch.failure_response if has_room else EMPTY_BYTES)
+    fits = offset + len(branch.failure_response) < MAX_SETUP_STATE_BYTES // 2
+    offset = _put_string(buffer, offset, branch.failure_response if fits else EMPTY_BYTES)
     put_u16(buffer, start, offset - start)
     return offset
 

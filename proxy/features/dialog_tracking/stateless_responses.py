@@ -74,7 +74,7 @@ def track_stateless_response(
             _store_2xx_of_unknown_call(call_tracker.tracker.store, response, source)
         _track_in_dialog_response(call_tracker, response, source)
         return
-    ours: Address = call_tracker.worker.identity.listeners[listener]
+    local_address: Address = call_tracker.worker.identity.listeners[listener]
     real_address = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
     stored = find_stored_branch(dialog, response.branch)
     flags = 0
@@ -87,16 +87,16 @@ def track_stateless_response(
         dialog.stage_extension_field(b"phrase", response.reason[:MAX_CDR_FIELD_BYTES])
         dialog.on_failure(status)
         return
-    socket, destination = ours.uri_target, source.uri_target
+    socket, destination = local_address.uri_target, source.uri_target
     if status < 200:
         dialog.on_provisional(response, socket, destination, EMPTY_BYTES, real_address)
     else:
         discard_setup_state(dialog)
         dialog.on_answer(response, socket, destination, EMPTY_BYTES, real_address, flags)
     cseq = response.cseq
-    sent = cseq + read_cseq_shift_of_response(response) if stored is None else stored.cseq
-    if sent > cseq:
-        record_initial_cseq_shift(dialog, response.to_tag, cseq, sent)
+    sent_cseq = cseq + read_cseq_shift_of_response(response) if stored is None else stored.cseq
+    if sent_cseq > cseq:
+        record_initial_cseq_shift(dialog, response.to_tag, cseq, sent_cseq)
 
 
 def _store_branch_cdr_fields(
@@ -138,11 +138,11 @@ def _store_inferred_cdr_fields(
         return 0
     relay = restore_relay_state(call_tracker.worker, dialog)
     target = gateway.target(relay.request_uri, parse_uri(relay.request_uri).user)
-    earlier = [each for each in relay.gateways_tried or () if each[1] != gateway.encoded_name]
+    earlier = [tried for tried in relay.gateways_tried or () if tried[1] != gateway.encoded_name]
     relay.gateways_tried = [*earlier, (target, gateway.encoded_name)]
     dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
     attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
-    if all(relay.make_via_branch(target, each) != response.branch for each in attempts):
+    if all(relay.make_via_branch(target, attempt) != response.branch for attempt in attempts):
         dialog.stage_extension_field(b"number", EMPTY_BYTES)
     return LEG_FLAG_NOT_REGISTERED_PHONE
 
@@ -166,11 +166,11 @@ def _track_in_dialog_response(
 
 def _find_initial_dialog(call_tracker: CallTracker, response: Message) -> Dialog | None:
     """Return the dialog whose initial INVITE a response belongs to, or None."""
-    below = parse_via(response.values(VIA)[1])
-    found = call_tracker.tracker.match_invite(response, below.branch)
-    for did in _dialog_ids(response) if found is None else ():
-        found = found or call_tracker.tracker.match_invite(response, EMPTY_BYTES, did)
-    return found
+    next_via = parse_via(response.values(VIA)[1])
+    dialog = call_tracker.tracker.match_invite(response, next_via.branch)
+    for did in _dialog_ids(response) if dialog is None else ():
+        dialog = dialog or call_tracker.tracker.match_invite(response, EMPTY_BYTES, did)
+    return dialog
 
 
 def _dialog_ids(response: Message) -> list[bytes]:
@@ -193,7 +193,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
         callee = CalleeRouting(
             source.uri_target, real_address, contact, routes_to_callee(response, did)
         )
-        seen = UnmatchedMessage(
+        unmatched = UnmatchedMessage(
             DialogEvent.INVITE_2XX,
             response.call_id,
             response.from_tag,
@@ -205,7 +205,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             cseq=response.cseq + read_cseq_shift_of_response(response),
             callee_routing=callee,
         )
-        apply_or_defer_unmatched_message(store, seen)
+        apply_or_defer_unmatched_message(store, unmatched)
 
 
 def _stored_contact_if_behind_nat(dialog: Dialog) -> bytes:

@@ -110,9 +110,9 @@ def resume_stored_request(
     request = make_request(worker, message, source, listener)
     request.is_resumed_after_takeover = True
     request.run(core.policy)
-    outcome, left_s = request.outcome, max(ring_deadline - worker.wall, MIN_RESPONSE_TIMEOUT_S)
-    if ring_deadline and outcome and outcome.fork and left_s < outcome.timeout:
-        outcome.set_timeout(outcome.fork, left_s, worker.now)
+    outcome, remaining_s = request.outcome, max(ring_deadline - worker.wall, MIN_RESPONSE_TIMEOUT_S)
+    if ring_deadline and outcome and outcome.fork and remaining_s < outcome.timeout:
+        outcome.set_timeout(outcome.fork, remaining_s, worker.now)
 
 
 class CallTakeover:
@@ -262,7 +262,7 @@ class CallTakeover:
         The start and end of an outage are recorded. Once the peers are in sync again, the ACKs,
         BYEs and responses that they received for this worker's calls are applied.
         """
-        before, state = self.peer_replication_state, self.store.peer_replication_state()
+        previous, state = self.peer_replication_state, self.store.peer_replication_state()
         # A late heartbeat is no outage, and must not cost a scan of the table.
         self.peer_replication_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
         now = self.worker.now
@@ -273,7 +273,7 @@ class CallTakeover:
                 self.peer_resync_deadline = now + MAX_PEER_RESYNC_WAIT_S
                 self.outage_ended_ms = self.worker.wall_ms - OUTAGE_END_MARGIN_MS
             self.network_outage_started_at = inf
-        if self.peer_replication_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC:
+        if self.peer_replication_state == PEERS_IN_SYNC and previous != PEERS_IN_SYNC:
             self._apply_deferred_dialog_events()
             self.peer_resync_deadline, self.next_dialog_scan_at = 0.0, now
 
@@ -294,11 +294,11 @@ class CallTakeover:
             for row in rows
             if is_unmatched_message_record(row[1])
         ]
-        for each in sorted(
-            filter(None, stored), key=lambda each: each.dialog_event == DialogEvent.BYE
+        for event in sorted(
+            filter(None, stored), key=lambda event: event.dialog_event == DialogEvent.BYE
         ):
-            if self.owns_call_id_hash(hash_call_id(each.call_id)):
-                apply_unmatched_message(self.store, each)
+            if self.owns_call_id_hash(hash_call_id(event.call_id)):
+                apply_unmatched_message(self.store, event)
 
     def resume_orphaned_calls(self) -> None:
         """Take over this node's unanswered calls that no worker handles."""
@@ -360,18 +360,18 @@ class CallTakeover:
             and self._may_owner_be_alive(state.owner_node_and_pid)
         ):
             return False  # it may receive the next response
-        is_left_to_transfer = False
+        is_transfer_resumed = False
         if (
             dialog.key not in self.replays_by_dialog_key
             and state.listener == LOCAL_REQUEST_LISTENER_ID
         ):
-            is_left_to_transfer = self._resume_transfer(dialog)
+            is_transfer_resumed = self._resume_transfer(dialog)
         elif dialog.key not in self.replays_by_dialog_key and self._resumable_setup_state(dialog):
             self._take_over_call(dialog, state)
         replay = self.replays_by_dialog_key.get(dialog.key)
         if replay is not None:
             replay.defer_message(partial(self.core.receive, data, source, listener))
-        return replay is not None or is_left_to_transfer
+        return replay is not None or is_transfer_resumed
 
     def _may_owner_be_alive(self, owner: tuple[int, int]) -> bool:
         """Return True if the worker `owner`, a pair of node ID and PID, may still be running.
@@ -508,7 +508,7 @@ class CallTakeover:
 def _belongs_to_stored_invite(message: Message, state: CallSetupState) -> bool:
     """Return True for a stored INVITE's CANCEL (RFC 3261 §9.1), or a response on its branches."""
     if not message.is_request:
-        sent = [branch.via_branch for branch in state.branches]
-        return message.cseq_method == "INVITE" and message.branch in sent
+        via_branches = [branch.via_branch for branch in state.branches]
+        return message.cseq_method == "INVITE" and message.branch in via_branches
     invite = parse(state.invite)
     return (message.branch, message.cseq) == (invite.branch, invite.cseq)

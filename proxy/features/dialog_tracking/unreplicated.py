@@ -117,7 +117,7 @@ def guess_branches_to_cancel(
     message = cancel.message
     if gateways is None or tracker.match_invite(message, message.branch) is not None:
         return []
-    members = {each.name: each for group in gateways.sets.values() for each in group.members}
+    members = {member.name: member for group in gateways.sets.values() for member in group.members}
     if len(members) > MAX_GUESSED_CANCEL_GATEWAYS:
         return []
     number = parse_uri(cancel.request_uri).user
@@ -145,8 +145,8 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
         for record_key in (key, key + b"\0" + did):
             call = tracker.get_dialog(record_key)
             if call is not None and call.did == did and call.is_live:
-                seen = _callee_leg_from_request(relay, callee, caller == message.from_tag)
-                call.edit_record(partial(_add_callee_leg, new_leg=seen))
+                leg = _callee_leg_from_request(relay, callee, caller == message.from_tag)
+                call.edit_record(partial(_add_callee_leg, new_leg=leg))
                 _restore_cseq_shift(call, callee, read_cseq_offset(relay.flow_tokens))
                 return tracker.match_dialog(message, did)
     return (
@@ -165,13 +165,13 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
     if method not in ("INVITE", "REFER") or store.peer_replication_state() == PEERS_IN_SYNC:
         return
 
-    def answer(record: bytes) -> bytes | None:
+    def mark_answered(record: bytes) -> bytes | None:
         leg = dialog.callee_leg_offset  # it moves if the record has to be read again
         if record[leg + LEG_STATE_OFFSET] != DialogState.EARLY:
             return None
         return copy_with_implied_answer(record, store, leg, store.wall_ms, True)
 
-    dialog.edit_encoded_record(answer)
+    dialog.edit_encoded_record(mark_answered)
 
 
 def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:
@@ -197,12 +197,14 @@ def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
     branch.
     """
     state = load_setup_state(dialog.encoded_record)
-    sent = [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
+    sent_cseqs = (
+        [branch.cseq for branch in state.branches if not branch.failure_status] if state else []
+    )
     received = dialog.record().invite_cseq
     if shift:
         record_initial_cseq_shift(dialog, tag, received, received + shift)
-    elif len(sent) == 1 and sent[0] > received:
-        record_initial_cseq_shift(dialog, tag, received, sent[0])
+    elif len(sent_cseqs) == 1 and sent_cseqs[0] > received:
+        record_initial_cseq_shift(dialog, tag, received, sent_cseqs[0])
 
 
 def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dialog:
@@ -216,14 +218,14 @@ def _placeholder_dialog_for_request(tracker: DialogTracker, relay: Relay) -> Dia
     )
 
 
-def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
+def _callee_leg_from_request(relay: Relay, tag: bytes, from_caller: bool) -> Leg:
     """Use an in-dialog request to build the callee leg that is missing from a dialog record.
 
-    `tag` is the callee's tag, and `by_caller` is True if the caller sent the request. In that case
-    the Request-URI gives the callee's Contact, and the Route headers give the route set.
+    `tag` is the callee's tag, and `from_caller` is True if the caller sent the request. In that
+    case the Request-URI gives the callee's Contact, and the Route headers give the route set.
     """
     leg = Leg(tag, state=DialogState.EARLY)
-    if by_caller:
+    if from_caller:
         leg.contact, leg.route_set = relay.request_uri, b",".join(relay.get_remaining_routes())
         leg.real_address = relay.recipient_nat_address(leg.contact) if relay.flow_tokens else b""
     return leg

@@ -54,17 +54,19 @@ class VirtualIpWatcher:
         if self.cluster.sharing_tag_change_count() == self.sharing_tag_change_count:
             return
         self.sharing_tag_change_count = self.cluster.sharing_tag_change_count()
-        before, self.active_sharing_tag_epochs = (
+        old_epochs, self.active_sharing_tag_epochs = (
             self.active_sharing_tag_epochs,
             self._read_sharing_tag_epochs(),
         )
         # A new epoch of an active tag means that the address has been away meanwhile.
-        moved = {
-            tag for tag, epoch in before.items() if self.active_sharing_tag_epochs.get(tag) != epoch
+        changed_tags = {
+            tag
+            for tag, epoch in old_epochs.items()
+            if self.active_sharing_tag_epochs.get(tag) != epoch
         }
-        if moved:
-            self._drop_invites({self.virtual_ips_by_sharing_tag[tag] for tag in moved})
-            self._stop_transfers(moved)
+        if changed_tags:
+            self._drop_invites({self.virtual_ips_by_sharing_tag[tag] for tag in changed_tags})
+            self._stop_transfers(changed_tags)
         self.on_sharing_tag_change()
 
     def _drop_invites(self, virtual_ips: set[bytes]) -> None:

@@ -43,12 +43,12 @@ class GatewayAddresses:
                 return
             _, gateway, hop = self._lookup_queue.popleft()
             self._lookup_queue.append((now + DNS_REFRESH_S, gateway, hop))
-            found = partial(self._on_resolved, gateways, gateway)
-            self._worker.resolve(hop.host, hop.port, hop.transport, found)
+            on_resolved = partial(self._on_resolved, gateways, gateway)
+            self._worker.resolve(hop.host, hop.port, hop.transport, on_resolved)
 
     def _load_gateways(self, gateways: Gateways) -> None:
         """Switch to a new gateway table; host names keep their old addresses until resolved."""
-        before = {} if self._gateways is None else self._gateways.sources.addresses_by_name()
+        old_addresses = {} if self._gateways is None else self._gateways.sources.addresses_by_name()
         self._gateways = gateways
         self._lookup_queue.clear()
         for members in gateways.sets.values():
@@ -60,10 +60,10 @@ class GatewayAddresses:
                 address = hop_address_if_ip_literal(hop)
                 if address is None:
                     self._lookup_queue.append((self._worker.now, gateway, hop))
-                    found = before.get(gateway.name, ())
+                    addresses = old_addresses.get(gateway.name, ())
                 else:
-                    found = (address,)
-                gateways.sources.set_addresses(gateway, found)
+                    addresses = (address,)
+                gateways.sources.set_addresses(gateway, addresses)
 
     def _on_resolved(self, gateways: Gateways, gateway: Gateway, dns_result: NextHopResult) -> None:
         """Store a gateway's resolved addresses; keep the old ones if DNS did not respond."""

@@ -43,12 +43,12 @@ def sending_user(request: Message) -> bytes:
     try:
         uri = parse_uri(request.to_uri if request.method == "REGISTER" else request.from_uri)
         if is_anonymous_uri(uri):
-            others = [
+            fallbacks = [
                 *request.named(b"P-Preferred-Identity"),
                 *request.named(b"P-Asserted-Identity"),
                 *request.headers(CONTACT),
             ]
-            for value in others[:1]:
+            for value in fallbacks[:1]:
                 uri = parse_uri(parse_name_addr(split_commas(value)[0]).uri)
     except (BadMessage, IndexError):
         return b""

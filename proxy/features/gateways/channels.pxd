@@ -12,7 +12,7 @@ cdef size_t CALL_LIMIT_OVERRIDE_FIELD
 
 cdef bytes _gateway_profile_value(Gateway gateway, str resource)
 cdef long long _call_limit_row_index(GatewayTable table, Gateway gateway, str resource) except -2
-@cython.locals(row="long long", resized="long long")
+@cython.locals(row="long long", override="long long")
 cdef long long _call_limit(GatewayTable table, Gateway gateway, str resource) except -2
 @cython.locals(worker=WorkerContext, limit="long long", value=bytes)
 cpdef bint acquire_channel(

@@ -48,8 +48,8 @@ def _call_limit_row_index(table: GatewayTable, gateway: Gateway, resource: str) 
 def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
     """Return a gateway's concurrent call limit, or `UNLIMITED_CALLS`."""
     row = _call_limit_row_index(table, gateway, resource)
-    resized = table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
-    return resized - 1 if resized else gateway.calls or UNLIMITED_CALLS
+    override = table.read_u32(row, CALL_LIMIT_OVERRIDE_FIELD) if row >= 0 else 0
+    return override - 1 if override else gateway.calls or UNLIMITED_CALLS
 
 
 def is_channel_free(

@@ -70,7 +70,7 @@ cdef class GatewayFailover:
     @cython.locals(outcome=Outcome, fork=Fork, gateway=Gateway, result=GatewayResult, target=Target,
                    branch=Branch, is_rejected=bint, may_fail_over=bint)
     cdef Pending on_awaited(self)
-    @cython.locals(accepting=Gateway, index=Py_ssize_t)
+    @cython.locals(accepting_gateway=Gateway, index=Py_ssize_t)
     cdef _on_accepted(self, Fork fork, Gateway current_gateway)
 
 @cython.locals(failover=GatewayFailover)
@@ -81,5 +81,5 @@ cpdef object relay_to(
 cdef object _default_hash_key(ProxyRequest request, GatewaySet gateway_set)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)
-@cython.locals(found=Branch, branch=Branch)
+@cython.locals(result_branch=Branch, branch=Branch)
 cdef Branch _branch_with_gateway_result(Fork fork, Target target)

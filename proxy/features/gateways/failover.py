@@ -71,14 +71,14 @@ class PostDialDelayTimer(TimerOwner):
         self.has_other_gateway: Callable[[], bool] | None = has_other_gateway
         self.has_expired = False
         sent_ms = fork.branches[-1].sent_at_ms  # in the past if the call was taken over
-        waited_s = max(fork.worker.wall_ms - sent_ms, 0) // 1_000 if sent_ms else 0
-        self._start_timer(fork.worker.now, waited_s)
+        elapsed_s = max(fork.worker.wall_ms - sent_ms, 0) // 1_000 if sent_ms else 0
+        self._start_timer(fork.worker.now, elapsed_s)
 
-    def _start_timer(self, now: float, waited_s: int = 0) -> None:
+    def _start_timer(self, now: float, elapsed_s: int = 0) -> None:
         """Start the ringing timeout for the gateway's current address."""
         self.branch = _branches_to(self.fork, self.target)[-1]
         self.fork.worker.transaction_layer.timers.start(
-            now, round_timeout(self.timeout_s - waited_s), self, 0
+            now, round_timeout(self.timeout_s - elapsed_s), self, 0
         )
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -155,8 +155,8 @@ class GatewayFailover:
     def __await__(self) -> Generator[Pending, None, Any]:
         self.is_awaited = True
         if self.request.in_dialog:
-            relaying = _relay_in_dialog(self.request, self.timeout, self.response_timeout)
-            self.result = yield from relaying.__await__()
+            awaitable = _relay_in_dialog(self.request, self.timeout, self.response_timeout)
+            self.result = yield from awaitable.__await__()
         else:
             self._select_gateway_set()
             pending = self.try_next_gateway()
@@ -285,13 +285,13 @@ class GatewayFailover:
             self.request, gateways.table, gateway, self.resource, enforces_limits
         ):
             return False
-        load = (
+        estimate = (
             gateways.call_estimates.get((gateway.row, self.resource))
             if gateways.call_estimates
             else None
         )
-        if load is not None and self.request.relay_state.is_invite:
-            load.estimated_calls += 1
+        if estimate is not None and self.request.relay_state.is_invite:
+            estimate.estimated_calls += 1
         return True
 
     def _reselect_gateway_after_takeover(self) -> Pending | None:
@@ -424,14 +424,14 @@ class GatewayFailover:
 
     def _on_accepted(self, fork: Fork, current_gateway: Gateway) -> None:
         """Record which gateway responded with 2xx; it may be an earlier one that had timed out."""
-        accepting = current_gateway
+        accepting_gateway = current_gateway
         for index in range(len(self.targets) - 1):
             if 200 <= _branch_with_gateway_result(fork, self.targets[index]).status < 300:
-                accepting = self.result.tried[index]
+                accepting_gateway = self.result.tried[index]
                 release_channel(self.request, current_gateway, self.resource)
-                self._acquire_channel(accepting, False)
+                self._acquire_channel(accepting_gateway, False)
                 break
-        self.result.gateway = accepting
+        self.result.gateway = accepting_gateway
 
 
 def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
@@ -467,15 +467,13 @@ async def _relay_in_dialog(
 
 def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     """Return the target for a request to a gateway, with the number rewritten for it."""
-    request_uri, emergency = request.relay_state.request_uri, request.worker.emergency_matcher
+    request_uri, matcher = request.relay_state.request_uri, request.worker.emergency_matcher
     if gateway.our_name and _is_transfer_back_to_gateway(request):
         return gateway.target_with_uri(request_uri)
     uri = request._parsed_uri()
-    number = uri.user if uri.is_sip else emergency.dialled_number(uri)
+    number = uri.user if uri.is_sip else matcher.dialled_number(uri)
     is_rewritten = gateway.strip > 0 or len(gateway.prefix) > 0
-    return gateway.target(
-        request_uri, number, is_rewritten and emergency.is_emergency_number(number)
-    )
+    return gateway.target(request_uri, number, is_rewritten and matcher.is_emergency_number(number))
 
 
 def _branches_to(fork: Fork, target: Target) -> list[Branch]:
@@ -490,13 +488,13 @@ def _branch_with_gateway_result(fork: Fork, target: Target) -> Branch:
     A gateway has one branch per address tried. One with a 2xx is preferred, otherwise the last one
     counts.
     """
-    found = fork.branches[-1]
+    result_branch = fork.branches[-1]
     for branch in fork.branches:
         if branch.target is target:
-            found = branch
+            result_branch = branch
             if 200 <= branch.status < 300:
                 break
-    return found
+    return result_branch
 
 
 def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
@@ -513,8 +511,8 @@ def _is_transfer_back_to_gateway(request: ProxyRequest) -> bool:
         or request.forwarded_by is not None
     ):
         return False
-    is_named = (
+    is_gateway_uri = (
         canonical_uri_host(request.relay_state.request_uri)
         in request.worker.features[Gateways].configured_host_names
     )
-    return is_named and sending_gateway(request) is not None
+    return is_gateway_uri and sending_gateway(request) is not None

@@ -26,7 +26,7 @@ cdef class Gateways(Feature):
     cdef dict _by_name, _sets_by_resource
     @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)
-    @cython.locals(found=FailoverTimeouts)
+    @cython.locals(timeouts=FailoverTimeouts)
     cpdef FailoverTimeouts get_timeouts(self, str name)
     cpdef GatewaySelector create_gateway_selector(
         self, GatewaySet members, WorkerContext worker, object key, str resource)

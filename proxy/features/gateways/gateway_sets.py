@@ -96,9 +96,9 @@ class Gateways(Feature):
 
     def load_timeouts(self, sets: Mapping[str, Any]) -> None:
         """Load each gateway set's failover timeouts from the configuration."""
-        for title, item in sets.items():
+        for set_name, item in sets.items():
             timeouts = FailoverTimeouts(item.silence, item.ringing_within, item.next_after_183)
-            self.timeouts_by_set_name[title] = timeouts
+            self.timeouts_by_set_name[set_name] = timeouts
             if item.table == "dr_gateways":
                 self.timeouts_by_set_name[PREFIX_ROUTING_SET_NAME] = timeouts
 
@@ -111,8 +111,8 @@ class Gateways(Feature):
         gateway_set = self.sets.get(name)
         if gateway_set is not None:
             return gateway_set
-        title, _, group = name.partition(":")
-        if group and title in self.timeouts_by_set_name and title not in self.sets:
+        set_name, _, group = name.partition(":")
+        if group and set_name in self.timeouts_by_set_name and set_name not in self.sets:
             return GatewaySet([], 0)
         raise ValueError(f"there is no [gateways.{name}]")
 
@@ -121,18 +121,18 @@ class Gateways(Feature):
 
         A group in a database table, named like `set:1`, has the timeouts configured for `set`.
         """
-        found = self.timeouts_by_set_name.get(name)
-        if found is None:
-            found = self.timeouts_by_set_name.get(name.partition(":")[0])
-        return FailoverTimeouts() if found is None else found
+        timeouts = self.timeouts_by_set_name.get(name)
+        if timeouts is None:
+            timeouts = self.timeouts_by_set_name.get(name.partition(":")[0])
+        return FailoverTimeouts() if timeouts is None else timeouts
 
     def filter_by_resource(self, members: GatewaySet, resource: str) -> GatewaySet:
         """Return the gateways of a set that offer a load_balancer resource, such as transcoding.
 
         In the result, each gateway's call limit is replaced by its limit for that resource.
         """
-        found = self._sets_by_resource.get((id(members), resource))
-        if found is None:
+        filtered = self._sets_by_resource.get((id(members), resource))
+        if filtered is None:
             gateways = [
                 Gateway(
                     item.entry._replace(calls=calls[resource]), item.row, item.keeps_request_uri
@@ -142,9 +142,9 @@ class Gateways(Feature):
                 )
                 if resource in calls
             ]
-            found = GatewaySet(gateways, members.order, members.first_try_ignores_priority)
-            self._sets_by_resource[id(members), resource] = found
-        return found
+            filtered = GatewaySet(gateways, members.order, members.first_try_ignores_priority)
+            self._sets_by_resource[id(members), resource] = filtered
+        return filtered
 
     def create_gateway_selector(
         self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
@@ -160,11 +160,16 @@ class Gateways(Feature):
 
     def estimated_calls(self, worker: WorkerContext, resource: str, gateway: Gateway) -> int:
         """Return a gateway's approximate call count, for load balancing but not for limits."""
-        load = self.call_estimates.get((gateway.row, resource))
-        if load is None or not 0 <= worker.wall_ms - load.counted_at_ms < CALL_RECOUNT_INTERVAL_MS:
-            load = GatewayCallEstimate(active_call_count(worker, gateway, resource), worker.wall_ms)
-            self.call_estimates[gateway.row, resource] = load
-        return load.estimated_calls
+        estimate = self.call_estimates.get((gateway.row, resource))
+        if (
+            estimate is None
+            or not 0 <= worker.wall_ms - estimate.counted_at_ms < CALL_RECOUNT_INTERVAL_MS
+        ):
+            estimate = GatewayCallEstimate(
+                active_call_count(worker, gateway, resource), worker.wall_ms
+            )
+            self.call_estimates[gateway.row, resource] = estimate
+        return estimate.estimated_calls
 
     def gateway(self, name: str) -> Gateway | None:
         """Return the gateway with this name, or None."""

@@ -200,10 +200,10 @@ class TrunkRegistration:
             return self.entry.username != "" and self.digest_client.accept_challenge(response)
         if response.status != STATUS_INTERVAL_TOO_BRIEF:
             return False
-        least = max(map(_parse_delta_seconds, response.named(b"Min-Expires")), default=0)
-        is_longer = 0 < self.expires < least
-        self.expires = max(self.expires, least)
-        return is_longer
+        min_expires = max(map(_parse_delta_seconds, response.named(b"Min-Expires")), default=0)
+        is_too_brief = 0 < self.expires < min_expires
+        self.expires = max(self.expires, min_expires)
+        return is_too_brief
 
     def _on_success(self, response: Message) -> None:
         """Record a successful registration or unregistration from a 2xx response."""
@@ -291,10 +291,14 @@ def granted_expires(response: Message, our_contact: bytes, requested_s: int) -> 
 def _is_same_contact(first_uri: bytes, second_uri: bytes) -> bool:
     """Return True if two contact URIs have the same user, host and port."""
     try:
-        a, b = parse_uri(first_uri), parse_uri(second_uri)
+        first, second = parse_uri(first_uri), parse_uri(second_uri)
     except BadMessage:
         return False
-    return (a.user, a.host, a.port or SIP_PORT) == (b.user, b.host, b.port or SIP_PORT)
+    return (first.user, first.host, first.port or SIP_PORT) == (
+        second.user,
+        second.host,
+        second.port or SIP_PORT,
+    )
 
 
 def _parse_delta_seconds(value: bytes) -> int:

@@ -16,5 +16,5 @@ cdef size_t POST_DIAL_DELAY_MS_COUNTER
                now_ms="long long", wall_ms="long long", will_be_retried=bint, is_up_again=bint)
 cpdef record_gateway_result(
     ProxyRequest request, Gateways gateways, Gateway gateway, Branch branch, double started_at)
-@cython.locals(answered=bint, delay_ms="long long")
+@cython.locals(is_answered=bint, delay_ms="long long")
 cdef _count_gateway_call(GatewayTable table, int row, Branch branch, double started_at, double now)

@@ -70,13 +70,13 @@ def _count_gateway_call(
     table: GatewayTable, row: int, branch: Branch, started_at: float, now: float
 ) -> None:
     """Update a gateway's call counters from the result of an INVITE branch."""
-    answered = 200 <= branch.status < 300
+    is_answered = 200 <= branch.status < 300
     table.increment_counter(row, CALLS_ATTEMPTED_COUNTER)
-    if answered:
+    if is_answered:
         table.increment_counter(row, CALLS_ANSWERED_COUNTER)
     elif branch.response is not None:
         table.count_failure(row, branch.status)
-    if branch.ringing_since or answered:
+    if branch.ringing_since or is_answered:
         table.increment_counter(row, CALLS_RUNG_COUNTER)
         delay_ms = cython.cast(
             cython.longlong, ((branch.ringing_since or now) - started_at) * 1_000

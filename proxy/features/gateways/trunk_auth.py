@@ -71,9 +71,9 @@ class TrunkAuthentication:
         lines = self.digest_client.authorization_headers(method, self.target.uri, cnonce, body)
         self.target.headers = self.target.headers.removesuffix(self.credentials) + lines
         self.credentials = lines
-        number = self._retry_cseq()
-        if number != message.cseq or relay.original_cseq:
-            increase_cseq(relay, number - message.cseq)
+        cseq = self._retry_cseq()
+        if cseq != message.cseq or relay.original_cseq:
+            increase_cseq(relay, cseq - message.cseq)
         return True
 
     def restore_cseq(self) -> None:
@@ -92,10 +92,10 @@ class TrunkAuthentication:
         if dialog is not None and dialog.callee_leg_offset >= 0:
             return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
-        is_alone = not message.to_tag and message.method not in DIALOG_CREATING_METHODS
-        is_followed = dialog is not None
+        is_standalone = not message.to_tag and message.method not in DIALOG_CREATING_METHODS
+        has_dialog = dialog is not None
         return message.cseq + self.digest_client.challenge_count * bool(
-            is_last or is_alone or is_followed
+            is_last or is_standalone or has_dialog
         )
 
 
@@ -184,8 +184,8 @@ def find_leg_gateway(
     The gateway that the call was routed to is named in the call's dialog `profiles`; any other is
     found by `address`. `gateways` is the worker's `Gateways` object.
     """
-    brought_to = dict(profiles).get(GATEWAY_CALLS_PROFILE, b"").decode()
-    gateway: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find_gateway(
+    gateway_name = dict(profiles).get(GATEWAY_CALLS_PROFILE, b"").decode()
+    gateway: Gateway | None = gateways.gateway(gateway_name) or gateways.sources.find_gateway(
         address, socket
     )
     return gateway
@@ -196,29 +196,29 @@ def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
 
     `received_cseq` is the CSeq with which the request was received. Return 0 on failure.
     """
-    taken = 0
+    cseq = 0
     tag, to_caller = (
         read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX),
         not dialog.from_caller,
     )
 
-    def take(record: DialogRecord) -> bool:
-        nonlocal taken
+    def allocate(record: DialogRecord) -> bool:
+        nonlocal cseq
         leg = record.find_callee(tag)
-        taken = 0 if leg is None else allocate_cseq(leg, to_caller, received_cseq)
-        return taken > 0
+        cseq = 0 if leg is None else allocate_cseq(leg, to_caller, received_cseq)
+        return cseq > 0
 
-    return taken if dialog.edit_record(take) else 0
+    return cseq if dialog.edit_record(allocate) else 0
 
 
 def on_credentials_rejected(
     worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch
 ) -> None:
     """Log that a gateway rejected the trunk credentials, and fail its branch with 503."""
-    times = gateways.table.failures_by_code(gateway.row).get(branch.status, 1)
-    if should_log_nth_error(times):
+    count = gateways.table.failures_by_code(gateway.row).get(branch.status, 1)
+    if should_log_nth_error(count):
         worker.log.warning(
-            "gateway refuses our login", gateway=gateway.name, status=branch.status, times=times
+            "gateway refuses our login", gateway=gateway.name, status=branch.status, times=count
         )
     suppress_challenge(branch)
 

@@ -21,9 +21,9 @@ cdef class HomeNodeRouter(Feature):
     cdef readonly dict peer_addresses
     cpdef on_unsigned_route(self, object request)
     cpdef object on_request(self, object request, object policy)
-    @cython.locals(best=dict, targets=list, target=Target, home=bytes, q=int)
+    @cython.locals(best=dict, targets=list, target=Target, home_address=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called_uri, list contacts)
-    @cython.locals(home=bytes)
+    @cython.locals(home_address=bytes)
     cpdef Target remote_target_after_push(self, Message message, bytes called_uri, Target phone)
     @cython.locals(target=Target)
     cdef Target _target_via_home_node(

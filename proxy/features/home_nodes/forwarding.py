@@ -63,15 +63,15 @@ class HomeNodeRouter(Feature):
         best: dict[bytes, int] = {}
         targets: list[Target] = []
         for target in contacts:
-            home = self.peer_addresses.get(target.origin, b"")
-            if home:
-                best[home] = max(best.get(home, -1), target.q)
+            home_address = self.peer_addresses.get(target.origin, b"")
+            if home_address:
+                best[home_address] = max(best.get(home_address, -1), target.q)
             else:
                 targets.append(target)
         if not best or request.is_from_peer_node:
             return targets
-        for home, q in best.items():
-            targets.append(self._target_via_home_node(home, q, request.message, called_uri))
+        for home_address, q in best.items():
+            targets.append(self._target_via_home_node(home_address, q, request.message, called_uri))
         targets.sort(key=_target_sort_key)
         return targets
 
@@ -82,11 +82,11 @@ class HomeNodeRouter(Feature):
 
         The result is None if this node can reach the phone itself.
         """
-        home = self.peer_addresses.get(phone.origin, b"")
-        if not home or phone.push_client is None:
+        home_address = self.peer_addresses.get(phone.origin, b"")
+        if not home_address or phone.push_client is None:
             return None
         return self._target_via_home_node(
-            home,
+            home_address,
             phone.q,
             message,
             called_uri + WOKEN_PHONE_URI_PARAM + phone.push_client.token_hash,
@@ -127,12 +127,12 @@ class HomeNodeRouter(Feature):
 
 def filter_reachable_bindings(worker: WorkerContext, phones: list[Target]) -> list[Target]:
     """Return the bindings that are reachable locally, via a home node or by push."""
-    homes = worker.features.get(HomeNodeRouter)
-    others = {} if homes is None else homes.peer_addresses
+    router = worker.features.get(HomeNodeRouter)
+    peer_addresses = {} if router is None else router.peer_addresses
     return [
         phone
         for phone in phones
-        if phone.push_client or phone.origin in others or is_reachable(worker, phone)
+        if phone.push_client or phone.origin in peer_addresses or is_reachable(worker, phone)
     ]
 
 
@@ -146,12 +146,12 @@ async def _relay_peer_request_to_bindings(request: ProxyRequest) -> None:
         request.record_route()
         request.relay_state.did = PLACEHOLDER_DIALOG_ID
     targets = request.lookup()
-    woken = request.uri.param(b"woken")
-    if woken:
+    token_hash = request.uri.param(b"woken")
+    if token_hash:
         targets = [
             target
             for target in targets
-            if target.push_client and target.push_client.token_hash == woken
+            if target.push_client and target.push_client.token_hash == token_hash
         ]
     if targets:
         request.relay(targets)

@@ -187,8 +187,8 @@ class HttpLookupClient:
         """Handle an HTTP result from the `lookups` process. It is ignored if the lookup has timed
         out or was started by this worker's predecessor.
         """
-        number, status, failure = _RESULT_HEADER_STRUCT.unpack_from(data)
-        lookup = self.lookups_by_id.pop(number, None)
+        lookup_id, status, failure = _RESULT_HEADER_STRUCT.unpack_from(data)
+        lookup = self.lookups_by_id.pop(lookup_id, None)
         if lookup is not None:
             self._complete_lookup(
                 lookup,

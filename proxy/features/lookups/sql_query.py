@@ -104,8 +104,8 @@ class PendingSqlWrite(Pending):
 
     def outcome(self) -> SqlChange:
         """Return the result of the SQL write: the number of changed rows, or the failure."""
-        answer = to_sql_result(self.result)
-        return SqlChange(int(answer.first.get("count") or 0), answer.failure)
+        sql_result = to_sql_result(self.result)
+        return SqlChange(int(sql_result.first.get("count") or 0), sql_result.failure)
 
 
 class PendingSqlQuery(Pending):
@@ -117,10 +117,10 @@ class PendingSqlQuery(Pending):
 
     def outcome(self) -> SqlResult:
         """Return the query's result as an `SqlResult`. A failure increments the failure counter."""
-        answer = to_sql_result(self.result)
-        if answer.failure:
-            self.client.report_failure(answer.failure)
-        return answer
+        sql_result = to_sql_result(self.result)
+        if sql_result.failure:
+            self.client.report_failure(sql_result.failure)
+        return sql_result
 
 
 class PolicySqlClient:
@@ -208,8 +208,10 @@ def encode_sql_query(
         # Released policies had to pass a dummy value for the type name of each cast.
         parameter_names = placeholders | (values.keys() & _TYPE_CAST_PATTERN.findall(statement))
         if parameter_names != set(values):
-            odd = ", ".join(sorted(parameter_names ^ set(values)))
-            raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
+            mismatched = ", ".join(sorted(parameter_names ^ set(values)))
+            raise ValueError(
+                f"the query's placeholders and the given values do not match: {mismatched}"
+            )
     fields: FieldValues = [b"%d" % round(seconds * 1_000), statement.encode()]
     for name, value in values.items():
         fields.append(name.encode())
@@ -257,10 +259,10 @@ def decode_sql_query(fields: FieldValues) -> tuple[float, str, dict[str, SqlPara
     """Decode a query into (timeout in seconds, statement, values), or raise ValueError."""
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("truncated query")
-    found = {}
+    values = {}
     for index in range(2, len(fields), 2):
-        found[(fields[index] or b"").decode()] = _decode_value(fields[index + 1])
-    return int(fields[0]) / 1_000, fields[1].decode(), found
+        values[(fields[index] or b"").decode()] = _decode_value(fields[index + 1])
+    return int(fields[0]) / 1_000, fields[1].decode(), values
 
 
 def _decode_value(encoded_value: bytes | None) -> SqlParameterValue:

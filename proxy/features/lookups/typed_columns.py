@@ -48,7 +48,9 @@ def encode_result_rows(
     encoded: list[FieldValues] = [[column_to_field(name) for name in names]]
     size = encoded_fields_size(encoded[0])
     for row in rows:
-        fields = [column_to_typed_field(v) if is_typed else column_to_field(v) for v in row]
+        fields = [
+            column_to_typed_field(value) if is_typed else column_to_field(value) for value in row
+        ]
         encoded.append(fields)
         size += encoded_fields_size(fields)
         if len(encoded) > MAX_SQL_ROWS + 1 or size > MAX_SQL_RESULT_BYTES:

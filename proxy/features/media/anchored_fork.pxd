@@ -26,7 +26,7 @@ cdef class AnchoredFork(Fork):
     cdef init_media(self, object media, Message message, Dialog dialog)
     @cython.locals(message=Message, address=Address, name=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)
-    @cython.locals(source=Address, is_plain=bint)
+    @cython.locals(source=Address, has_no_websocket=bint)
     cdef bytes _offer_key(self, Branch branch, Address address)
     @cython.locals(now=double, branch=Branch)
     cpdef _on_offer_rewritten(self, bytes offer_key, Message offer)

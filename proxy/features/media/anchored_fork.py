@@ -86,9 +86,9 @@ class AnchoredFork(Fork):
         encryption or network gets its own offer, and the key is its Via branch.
         """
         source = self.relay.source
-        is_plain = not (is_websocket(address.transport) or is_websocket(source.transport))
+        has_no_websocket = not (is_websocket(address.transport) or is_websocket(source.transport))
         if self.is_in_dialog or (
-            self.branches_can_share_offer and is_plain and address.is_v6 == source.is_v6
+            self.branches_can_share_offer and has_no_websocket and address.is_v6 == source.is_v6
         ):
             return b""
         attempt = (

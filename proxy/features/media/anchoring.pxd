@@ -26,9 +26,9 @@ cdef class MediaAnchor:
     cdef readonly set pending_deletes, relays_with_playback_error
     cdef public str music_file
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
-    @cython.locals(tracker=DialogTracker, found=Dialog)
+    @cython.locals(tracker=DialogTracker, reloaded=Dialog)
     cpdef Dialog reload_dialog(self, Dialog dialog)
-    @cython.locals(text=bytes, known=bytes, current=Dialog, session=MediaSession,
+    @cython.locals(text=bytes, cached=bytes, current_dialog=Dialog, session=MediaSession,
                    rewrite=SdpRewrite)
     cpdef bint rewrite_sdp(
         self, Dialog dialog, Message message, object callback, Address receiver=*, bytes branch=*,
@@ -37,7 +37,7 @@ cdef class MediaAnchor:
         self, Dialog dialog, MediaSession session, Message message) except -1
     @cython.locals(session=MediaSession, name=bytes)
     cpdef release_relay_sessions(self, Dialog dialog)
-    @cython.locals(current=Dialog, found=dict)
+    @cython.locals(current_dialog=Dialog, stats=dict)
     cpdef on_session_deleted(self, Dialog dialog, bytes session_id, str recording, dict ng_response)
 
 @cython.final
@@ -58,9 +58,9 @@ cdef class SdpRewrite:
     cdef bint _select_next_relay(self, MediaSession session) except -1
     cdef _assign_relay(self, str relay_name, MediaSession session)
     cdef send_command(self, MediaSession session)
-    @cython.locals(by=bytes, to=bytes, caller=bytes, name=bytes, command=dict)
+    @cython.locals(sender_tag=bytes, receiver_tag=bytes, caller=bytes, name=bytes, command=dict)
     cdef dict _build_command(self, MediaSession session)
-    @cython.locals(current=Dialog, session=MediaSession, sent=bytes, stored=bytes)
+    @cython.locals(current_dialog=Dialog, session=MediaSession, rewritten_sdp=bytes, stored=bytes)
     cpdef _on_relay_response(self, dict ng_response)
     cdef bint _retry_or_fail_over(self, MediaSession session, dict ng_response) except -1
     cdef _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp)

@@ -82,8 +82,8 @@ class MediaAnchor:
     def reload_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the current state of a dialog, or None if its record is gone."""
         tracker = self.worker.dialog_tracker
-        found = None if tracker is None else tracker.get_dialog(dialog.key)
-        return found if found is not None and found.did == dialog.did else None
+        reloaded = None if tracker is None else tracker.get_dialog(dialog.key)
+        return reloaded if reloaded is not None and reloaded.did == dialog.did else None
 
     def rewrite_sdp(
         self,
@@ -103,17 +103,19 @@ class MediaAnchor:
         text = extract_sdp(message)
         if not text and (message.method != "INVITE" or 0 < message.status < 200):
             return False
-        current = self.reload_dialog(dialog)
-        if current is None or not is_media_anchored(current):
+        current_dialog = self.reload_dialog(dialog)
+        if current_dialog is None or not is_media_anchored(current_dialog):
             return False
-        session = load_media_session(current)
+        session = load_media_session(current_dialog)
         if not text:
-            return self._on_message_without_sdp(current, session, message)
-        known = session.cached_sdp_answer(message, text)
-        if known:
-            callback(with_sdp(message, known))
+            return self._on_message_without_sdp(current_dialog, session, message)
+        cached = session.cached_sdp_answer(message, text)
+        if cached:
+            callback(with_sdp(message, cached))
         else:
-            rewrite = SdpRewrite(self, current, message, text, callback, receiver, branch, is_exact)
+            rewrite = SdpRewrite(
+                self, current_dialog, message, text, callback, receiver, branch, is_exact
+            )
             rewrite.send_sdp_to_relay(session)
         return True
 
@@ -128,21 +130,25 @@ class MediaAnchor:
 
         The result is always False, because nothing needs rewriting.
         """
-        by, to = sender_receiver_tags(message)
+        sender_tag, receiver_tag = sender_receiver_tags(message)
         if message.is_request:
             if message.method == "INVITE" and session.offerer:
                 session.offerer = b""
                 _store_media_session(dialog, session)
         elif message.method == "INVITE" and 200 <= message.status < 300:
-            side = session.sdp_by_tag.get(by)
-            if side is not None and session.offerer == to and session.answerer != by:
+            party_sdp = session.sdp_by_tag.get(sender_tag)
+            if (
+                party_sdp is not None
+                and session.offerer == receiver_tag
+                and session.answerer != sender_tag
+            ):
                 name = relay_call_id(dialog, session.session_number)
                 self.relay_client.send_command(
                     session.relay_name,
-                    _answer_command(name, to, by, side.received),
+                    _answer_command(name, receiver_tag, sender_tag, party_sdp.received),
                     ignore_response,
                 )
-                session.answerer = by
+                session.answerer = sender_tag
                 _store_media_session(dialog, session)
         return False
 
@@ -153,29 +159,35 @@ class MediaAnchor:
         the rejected offer went to a new relay session, that session is deleted instead, and the
         call returns to its previous session.
         """
-        current = self.reload_dialog(dialog)
+        current_dialog = self.reload_dialog(dialog)
         # the same in the request and in its failure response
-        by, to = message.from_tag, message.to_tag
-        session = MediaSession() if current is None else load_media_session(current)
+        sender_tag, receiver_tag = message.from_tag, message.to_tag
+        session = MediaSession() if current_dialog is None else load_media_session(current_dialog)
         if (
-            current is None
-            or session.offerer != by
+            current_dialog is None
+            or session.offerer != sender_tag
             or not session.rollback_sdp
-            or to not in session.sdp_by_tag
+            or receiver_tag not in session.sdp_by_tag
         ):
             return
-        before, session.rollback_sdp, session.answerer = session.rollback_sdp, b"", to
-        session.sdp_by_tag[by].received = before
-        name = relay_call_id(current, session.session_number)
+        previous_sdp, session.rollback_sdp, session.answerer = (
+            session.rollback_sdp,
+            b"",
+            receiver_tag,
+        )
+        session.sdp_by_tag[sender_tag].received = previous_sdp
+        name = relay_call_id(current_dialog, session.session_number)
         if session.previous_relay:
             self.relay_client.deferred_session_deletes.append((session.relay_name, name))
             session.revert_to_previous_relay()
         else:
-            answer = _answer_command(name, by, to, session.sdp_by_tag[to].received)
-            then_answer = partial(self._resend_answer_command, session.relay_name, answer)
-            offer = _offer_command(name, by, to, before)
-            self.relay_client.send_command(session.relay_name, offer, then_answer)
-        _store_media_session(current, session)
+            answer = _answer_command(
+                name, sender_tag, receiver_tag, session.sdp_by_tag[receiver_tag].received
+            )
+            resend_answer = partial(self._resend_answer_command, session.relay_name, answer)
+            offer = _offer_command(name, sender_tag, receiver_tag, previous_sdp)
+            self.relay_client.send_command(session.relay_name, offer, resend_answer)
+        _store_media_session(current_dialog, session)
 
     def _resend_answer_command(
         self, relay_name: str, command: dict[str, BencodeValue], _response: NgResponse | None
@@ -184,12 +196,12 @@ class MediaAnchor:
 
     def release_old_session(self, dialog: Dialog, relay_name: str, session_id: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
-        done = partial(self._on_old_session_deleted, dialog, relay_name, session_id)
+        on_deleted = partial(self._on_old_session_deleted, dialog, relay_name, session_id)
         if self.relay_client.is_relay_down(relay_name):
-            done(None)
+            on_deleted(None)
         else:
             self.relay_client.delete_session(
-                relay_name, session_id, done, dialog_caller_tag(dialog)
+                relay_name, session_id, on_deleted, dialog_caller_tag(dialog)
             )
 
     def _on_old_session_deleted(
@@ -199,12 +211,12 @@ class MediaAnchor:
 
         Its quality statistics are stored. If it did not respond, the `delete` is retried later.
         """
-        current = self.reload_dialog(dialog)
+        current_dialog = self.reload_dialog(dialog)
         if ng_response is None:
             self.relay_client.deferred_session_deletes.append((relay_name, session_id))
-        elif current is not None:
-            found = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current))
-            current.edit_encoded_record(partial(copy_with_relay_quality, found))
+        elif current_dialog is not None:
+            stats = parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog))
+            current_dialog.edit_encoded_record(partial(copy_with_relay_quality, stats))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
@@ -216,9 +228,9 @@ class MediaAnchor:
             name in self.pending_deletes or self.relay_client.is_relay_down(session.relay_name)
         ):
             self.pending_deletes.add(name)
-            done = partial(self.on_session_deleted, dialog, name, session.recording_files)
+            on_deleted = partial(self.on_session_deleted, dialog, name, session.recording_files)
             self.relay_client.delete_session(
-                session.relay_name, name, done, dialog_caller_tag(dialog)
+                session.relay_name, name, on_deleted, dialog_caller_tag(dialog)
             )
             if session.previous_relay:
                 session.revert_to_previous_relay()
@@ -234,20 +246,20 @@ class MediaAnchor:
         If the relay did not respond, the `delete` is retried later.
         """
         self.pending_deletes.discard(session_id)
-        current = self.reload_dialog(dialog)
-        if current is None or ng_response is None or current.is_live:
+        current_dialog = self.reload_dialog(dialog)
+        if current_dialog is None or ng_response is None or current_dialog.is_live:
             return
-        found = add_earlier_packet_counts(
-            current.extension(CALL_QUALITY_RECORD_FIELD),
-            parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current)),
+        stats = add_earlier_packet_counts(
+            current_dialog.extension(CALL_QUALITY_RECORD_FIELD),
+            parse_media_relay_quality_stats(ng_response, dialog_caller_tag(current_dialog)),
         )
-        silent = [side for side, received in found.items() if not received["packets"]]
-        if silent and get_u64(current.encoded_record, ANSWERED_MS_OFFSET):
+        silent_parties = [party for party, received in stats.items() if not received["packets"]]
+        if silent_parties and get_u64(current_dialog.encoded_record, ANSWERED_MS_OFFSET):
             self.worker.counters.add(MEDIA_ONE_WAY, 1)
-            found["silent"] = sorted(silent)
+            stats["silent"] = sorted(silent_parties)
         if recording:
-            found["recording"] = recording
-        current.edit_encoded_record(partial(_copy_without_media_session, found))
+            stats["recording"] = recording
+        current_dialog.edit_encoded_record(partial(_copy_without_media_session, stats))
 
 
 class SdpRewrite:
@@ -284,9 +296,11 @@ class SdpRewrite:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
         relay_client = self.media_anchor.relay_client
         self.relay_name = session.relay_name
-        by, to = sender_receiver_tags(self.message)
+        sender_tag, receiver_tag = sender_receiver_tags(self.message)
         is_offer = not session.carries_sdp_answer(self.message)
-        self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(by, to)
+        self.is_subsequent_offer = is_offer and session.has_sdp_of_both_parties(
+            sender_tag, receiver_tag
+        )
         if self.is_subsequent_offer or not session.relay_name:
             name = relay_call_id(self.dialog, session.session_number)
             self.relay_selector = relay_client.select_relays(name, session.relay_set)
@@ -343,57 +357,63 @@ class SdpRewrite:
 
         Every offer repeats all options, because the relay may have restarted.
         """
-        by, to = sender_receiver_tags(self.message)
+        sender_tag, receiver_tag = sender_receiver_tags(self.message)
         caller = dialog_caller_tag(self.dialog)
         name = relay_call_id(self.dialog, session.session_number)
-        profile = session.caller_profile if to == caller else session.callee_profile
+        profile = session.caller_profile if receiver_tag == caller else session.callee_profile
         transport = self.receiver_address.transport if self.receiver_address else UDP
         command = dict(media_profile_options(profile, transport, self.sdp))
         if self.disables_endpoint_learning:
             command.update(ENDPOINT_LEARNING_OFF_OPTION)
         if session.carries_sdp_answer(self.message):
-            command.update(_answer_command(name, to, by, self.sdp))
+            command.update(_answer_command(name, receiver_tag, sender_tag, self.sdp))
             if session.branches and self.message.branch in session.branches.split():
                 command["via-branch"] = self.message.branch
             return command
-        command.update(_offer_command(name, by, to, self.sdp))
-        family = session.media_address_family(to, self.receiver_address)
+        command.update(_offer_command(name, sender_tag, receiver_tag, self.sdp))
+        family = session.media_address_family(receiver_tag, self.receiver_address)
         if family:
             command["address-family"] = family
         if self.via_branch:
             command["via-branch"] = self.via_branch
         if session.networks:
             networks = session.networks.split()
-            command["direction"] = networks if by == caller else networks[::-1]
-        if session.codecs and to != caller:
+            command["direction"] = networks if sender_tag == caller else networks[::-1]
+        if session.codecs and receiver_tag != caller:
             command |= callee_codec_options(session.codecs)
-        elif session.codecs and to in session.sdp_by_tag:
-            command |= caller_codec_options(session.codecs, session.sdp_by_tag[to].received)
+        elif session.codecs and receiver_tag in session.sdp_by_tag:
+            command |= caller_codec_options(
+                session.codecs, session.sdp_by_tag[receiver_tag].received
+            )
         if session.is_recorded:
             command["record-call"] = session.is_recorded
         return command
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
-        current = self.media_anchor.reload_dialog(self.dialog)
-        sent = None if ng_response is None else ng_response.get(b"sdp")
-        if current is not None and current.is_live and not is_media_anchored(current):
+        current_dialog = self.media_anchor.reload_dialog(self.dialog)
+        rewritten_sdp = None if ng_response is None else ng_response.get(b"sdp")
+        if (
+            current_dialog is not None
+            and current_dialog.is_live
+            and not is_media_anchored(current_dialog)
+        ):
             self.callback(self.message)  # a parallel branch has made the call bypass the relays
             return
-        if current is not None:
-            self.dialog = current
+        if current_dialog is not None:
+            self.dialog = current_dialog
             session, stored = (
                 self.session,
-                read_extension(current.encoded_record, MEDIA_SESSION_RECORD_FIELD),
+                read_extension(current_dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD),
             )
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
-            if ng_response is not None and sent:
-                self._store_result(session, ng_response, sent)
+            if ng_response is not None and rewritten_sdp:
+                self._store_result(session, ng_response, rewritten_sdp)
             elif self._retry_or_fail_over(session, ng_response):
                 return
-        if sent:
-            self.callback(with_sdp(self.message, sent))
+        if rewritten_sdp:
+            self.callback(with_sdp(self.message, rewritten_sdp))
         else:
             self._fail()
 
@@ -432,14 +452,14 @@ class SdpRewrite:
             name = item.decode("utf-8", "replace")
             if name not in session.recording_files.split():
                 session.recording_files = f"{session.recording_files} {name}".strip()
-        former = session.previous_relay if session.answerer else ""
-        if former:
+        previous_relay = session.previous_relay if session.answerer else ""
+        if previous_relay:
             session.previous_relay = ""
         _store_media_session(self.dialog, session)
-        if former:
-            engine, _, number = former.partition(" ")
+        if previous_relay:
+            relay_name, _, session_number = previous_relay.partition(" ")
             self.media_anchor.release_old_session(
-                self.dialog, engine, relay_call_id(self.dialog, number)
+                self.dialog, relay_name, relay_call_id(self.dialog, session_number)
             )
 
     def _fail(self) -> None:

@@ -59,9 +59,9 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
     `caller_sdp`, has none of them, the caller's first codec is added to the offer by transcoding.
     Otherwise the result is empty.
     """
-    known = [name for name in parse_sdp(caller_sdp).codecs if name != DTMF_CODEC.upper()]
-    is_understood = not known or any(name.upper() in known for name in codecs.split())
-    return {} if is_understood else {"codec": {"transcode": known[:1]}}
+    offered = [name for name in parse_sdp(caller_sdp).codecs if name != DTMF_CODEC.upper()]
+    is_supported = not offered or any(name.upper() in offered for name in codecs.split())
+    return {} if is_supported else {"codec": {"transcode": offered[:1]}}
 
 
 def media_profile_options(profile: str, transport: int, sdp: bytes) -> dict[str, BencodeValue]:

@@ -32,18 +32,18 @@ def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> QualityStats:
     """Build the call quality statistics of caller and callee from the `tags` and `SSRC` entries of
     an rtpengine response.
     """
-    found: QualityStats = {}
+    by_party: QualityStats = {}
     for tag, party in tags.items():
-        side = "caller" if tag == caller else "callee"
+        party_name = "caller" if tag == caller else "callee"
         stats: QualityStats = {"packets": 0}
         for stream in _rtp_streams(party):
             stats["packets"] += int(stream[b"stats"][b"packets"])
             report = reports.get(b"%d" % stream.get(b"SSRC", 0))
             if report:
                 stats |= _rtcp_averages(report)
-        if side not in found or found[side]["packets"] < stats["packets"]:
-            found[side] = stats
-    return found
+        if party_name not in by_party or by_party[party_name]["packets"] < stats["packets"]:
+            by_party[party_name] = stats
+    return by_party
 
 
 def _rtp_streams(party: Any) -> Iterator[Any]:
@@ -57,39 +57,39 @@ def _rtp_streams(party: Any) -> Iterator[Any]:
 def _rtcp_averages(report: Any) -> QualityStats:
     """Return a stream's average loss and jitter from its RTCP reports."""
     average = report.get(b"average MOS", {})
-    found: QualityStats = {}
+    averages: QualityStats = {}
     for name, field in (("lost_percent", b"packet loss"), ("jitter_ms", b"jitter")):
         if field in average:
             with suppress(TypeError, ValueError):
-                found[name] = int(average[field])
-    return found
+                averages[name] = int(average[field])
+    return averages
 
 
 def add_earlier_packet_counts(stored_json: bytes, new_stats: QualityStats) -> QualityStats:
     """Return a media relay's call statistics `new_stats`, increased by the packet counts of the
     relays that the call used before.
     """
-    known = decode_quality_stats(stored_json)
+    earlier = decode_quality_stats(stored_json)
     return {
-        side: {**stats, "packets": stats["packets"] + known.get(side, {}).get("packets", 0)}
-        for side, stats in new_stats.items()
+        party: {**stats, "packets": stats["packets"] + earlier.get(party, {}).get("packets", 0)}
+        for party, stats in new_stats.items()
     }
 
 
 def decode_quality_stats(stored_json: bytes) -> QualityStats:
     """Decode the call quality statistics stored in a dialog record."""
     try:
-        found: QualityStats = orjson.loads(stored_json) if stored_json else {}
+        stats: QualityStats = orjson.loads(stored_json) if stored_json else {}
     except orjson.JSONDecodeError:  # a cluster peer may have sent invalid data
         return {}
-    return found
+    return stats
 
 
 def merge_quality_stats(stored_json: bytes, new_stats: QualityStats) -> bytes:
     """Merge new call quality statistics into the JSON that the dialog record stores, and return the
     new JSON.
     """
-    known = decode_quality_stats(stored_json)
+    stored = decode_quality_stats(stored_json)
     for name, stats in new_stats.items():
-        known[name] = known.get(name, {}) | stats if isinstance(stats, dict) else stats
-    return orjson.dumps(known) if known else b""
+        stored[name] = stored.get(name, {}) | stats if isinstance(stats, dict) else stats
+    return orjson.dumps(stored) if stored else b""

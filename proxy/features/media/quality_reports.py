@@ -48,19 +48,22 @@ def accept_quality_report(request: ProxyRequest) -> bool:
 
 def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Message) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
-    match, found = DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
-    if match is None or not found:
+    match, metrics = DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
+    if match is None or not metrics:
         return
     call_id = internal_call_id(signer, match[1])
-    first_tag, other = (internal_tag(signer, tag) for tag in match.groups()[1:])
-    for caller, callee in ((other, first_tag), (first_tag, other)):  # some phones swap the tags
+    first_tag, second_tag = (internal_tag(signer, tag) for tag in match.groups()[1:])
+    for caller, callee in (
+        (second_tag, first_tag),
+        (first_tag, second_tag),
+    ):  # some phones swap the tags
         dialog = tracker.get_dialog(dialog_key(call_id, caller))
         if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
             dialog.edit_record(
                 partial(
                     _add_reported_quality,
                     reporter=_uri_user_part(message.from_uri),
-                    new_stats=found,
+                    new_stats=metrics,
                 )
             )
             return
@@ -69,12 +72,12 @@ def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Messa
 def _parse_local_metrics(report: bytes) -> QualityStats:
     """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
-    found: QualityStats = {
+    metrics: QualityStats = {
         METRIC_NAMES[name]: float(value) for name, value in METRIC_PATTERN.findall(received)
     }
-    if not 1 <= found.get("mos", 1) <= 5:  # MOS is unavailable
-        del found["mos"]
-    return found
+    if not 1 <= metrics.get("mos", 1) <= 5:  # MOS is unavailable
+        del metrics["mos"]
+    return metrics
 
 
 def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: QualityStats) -> bool:

@@ -37,7 +37,7 @@ cdef class MediaRelayClient:
     cdef _finish(self, NgCommand command, dict response)
     @cython.locals(command=NgCommand)
     cdef _send_queued_deletes(self)
-    @cython.locals(created=NgCommand)
+    @cython.locals(pending=NgCommand)
     cpdef send_command(
         self, str relay_name, dict command, object on_response, bint is_error_expected=*
     )

@@ -110,9 +110,11 @@ class MediaRelayClient:
             member.name: member for members in sets.values() for member in members
         }
         self.sets = {}
-        for number, members in sets.items():
-            used = [member for member in members if (number, member.name) not in draining_relays]
-            self.sets[number] = GatewaySet(used, ORDER_BY_WEIGHT)
+        for set_number, members in sets.items():
+            in_use = [
+                member for member in members if (set_number, member.name) not in draining_relays
+            ]
+            self.sets[set_number] = GatewaySet(in_use, ORDER_BY_WEIGHT)
 
     def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
         """Return the selector that gives the order in which a call tries the media relays of a set.
@@ -134,10 +136,10 @@ class MediaRelayClient:
         It gets None on timeout, or at once if too many commands are pending. Error responses are
         logged unless `is_error_expected` is set.
         """
-        created = self._create_command(relay_name, command, on_response)
-        if created is not None:
-            created.is_error_expected = is_error_expected
-            created.send(self.worker.now)
+        pending = self._create_command(relay_name, command, on_response)
+        if pending is not None:
+            pending.is_error_expected = is_error_expected
+            pending.send(self.worker.now)
 
     def _create_command(
         self, relay_name: str, fields: dict[str, BencodeValue], on_response: NgCallback
@@ -252,11 +254,11 @@ class MediaRelayClient:
             if self.is_relay_down(name):
                 self.send_command(name, {"command": "ping"}, ignore_response)
         for _ in range(min(len(self.deferred_session_deletes), MAX_SESSION_DELETES_PER_TICK)):
-            engine, call = self.deferred_session_deletes.popleft()
-            if self.is_relay_down(engine):
-                self.deferred_session_deletes.append((engine, call))
+            relay_name, session_id = self.deferred_session_deletes.popleft()
+            if self.is_relay_down(relay_name):
+                self.deferred_session_deletes.append((relay_name, session_id))
             else:
-                self.delete_session(engine, call, ignore_response)
+                self.delete_session(relay_name, session_id, ignore_response)
 
 
 def _return_zero(*_: object) -> int:

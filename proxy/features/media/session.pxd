@@ -15,19 +15,19 @@ cdef class MediaSession:
     cdef public str recording_files
     cdef public bytes offerer, answerer, rollback_sdp, branches
     cdef public dict sdp_by_tag
-    @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, side=PartySdp, text=bytes,
+    @cython.locals(pairs=list, without_sdp=Py_ssize_t, tag=bytes, party_sdp=PartySdp, text=bytes,
                    packed=bytes)
     cpdef bytes encode(self)
     cpdef bint has_sdp_of_both_parties(self, bytes tag, bytes other_tag) except -1
     cpdef str media_address_family(self, bytes tag, Address receiver)
-    @cython.locals(by=bytes, to=bytes)
+    @cython.locals(sender_tag=bytes, receiver_tag=bytes)
     cpdef bint carries_sdp_answer(self, Message message) except -1
-    @cython.locals(by=bytes, side=PartySdp)
+    @cython.locals(sender_tag=bytes, party_sdp=PartySdp)
     cpdef bytes cached_sdp_answer(self, Message message, bytes sdp)
-    @cython.locals(by=bytes, to=bytes, tag=bytes, crosses=bint)
+    @cython.locals(sender_tag=bytes, receiver_tag=bytes, tag=bytes, is_glare=bint)
     cpdef record_sdp(self, Message message, bytes received, bytes rewritten)
 
-@cython.locals(session=MediaSession, side=PartySdp, pairs=list, name=bytes, value=bytes)
+@cython.locals(session=MediaSession, party_sdp=PartySdp, pairs=list, name=bytes, value=bytes)
 cpdef MediaSession decode_media_session(bytes data)
 cdef _add_text(list pairs, bytes name, str value)
 cdef _add_bytes(list pairs, bytes name, bytes value)

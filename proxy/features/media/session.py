@@ -91,10 +91,10 @@ class MediaSession:
         _add_bytes(pairs, b"branches", self.branches)
         without_sdp = len(pairs)
         _add_bytes(pairs, b"before", self.rollback_sdp)
-        for tag, side in self.sdp_by_tag.items():
+        for tag, party_sdp in self.sdp_by_tag.items():
             _add_bytes(pairs, b"side", tag)
-            _add_bytes(pairs, b"received", side.received)
-            _add_bytes(pairs, b"sent", side.rewritten)
+            _add_bytes(pairs, b"received", party_sdp.received)
+            _add_bytes(pairs, b"sent", party_sdp.rewritten)
         text = encode_pairs(pairs)
         packed = compress(text)
         if len(text) > MAX_SDP_BYTES_PER_CALL or len(packed) > MAX_MEDIA_RECORD_BYTES:
@@ -131,12 +131,12 @@ class MediaSession:
         The loss matters if the offer is rejected, because the receiving phone then keeps using
         those keys.
         """
-        by, to = sender_receiver_tags(message)
-        encrypts = b"RTP/SAVP" in self.sdp_by_tag[to].received
+        sender_tag, receiver_tag = sender_receiver_tags(message)
+        uses_srtp = b"RTP/SAVP" in self.sdp_by_tag[receiver_tag].received
         return (
-            encrypts
+            uses_srtp
             and FAX_MEDIA_LINE in sdp
-            and FAX_MEDIA_LINE not in self.sdp_by_tag[by].received
+            and FAX_MEDIA_LINE not in self.sdp_by_tag[sender_tag].received
         )
 
     def move_to_relay(self, relay_name: str, session_number: int) -> None:
@@ -155,11 +155,11 @@ class MediaSession:
 
     def carries_sdp_answer(self, message: Message) -> bool:
         """Return True if a message's SDP is the answer to the other party's offer."""
-        by, to = sender_receiver_tags(message)
-        if self.offerer != to or not to:
+        sender_tag, receiver_tag = sender_receiver_tags(message)
+        if self.offerer != receiver_tag or not receiver_tag:
             return False
         if message.method == "PRACK" and message.is_request:
-            return self.answerer in (b"", by)
+            return self.answerer in (b"", sender_tag)
         return not message.is_request or message.method == "ACK"
 
     def cached_sdp_answer(self, message: Message, sdp: bytes) -> bytes:
@@ -167,53 +167,53 @@ class MediaSession:
 
         The result is empty if `sdp` is new or is not an answer.
         """
-        by, _ = sender_receiver_tags(message)
-        side = self.sdp_by_tag.get(by)
-        if side is None or self.answerer != by or side.received != sdp:
+        sender_tag, _ = sender_receiver_tags(message)
+        party_sdp = self.sdp_by_tag.get(sender_tag)
+        if party_sdp is None or self.answerer != sender_tag or party_sdp.received != sdp:
             return b""
-        return side.rewritten if self.carries_sdp_answer(message) else b""
+        return party_sdp.rewritten if self.carries_sdp_answer(message) else b""
 
     def record_sdp(self, message: Message, received: bytes, rewritten: bytes) -> None:
         """Update the offer/answer state with a message's SDP. `received` is the original SDP, and
         `rewritten` the media relay's version of it.
         """
-        by, to = sender_receiver_tags(message)
+        sender_tag, receiver_tag = sender_receiver_tags(message)
         if self.carries_sdp_answer(message):
-            self.answerer = by
+            self.answerer = sender_tag
             self.rollback_sdp = b""
             if message.status >= 200:  # drop the other early dialogs
                 for tag in list(self.sdp_by_tag):
-                    if tag != by and tag != to:
+                    if tag != sender_tag and tag != receiver_tag:
                         del self.sdp_by_tag[tag]
         else:
-            crosses = (
-                self.offerer == to
+            is_glare = (
+                self.offerer == receiver_tag
                 and self.rollback_sdp != b""
-                and self.has_sdp_of_both_parties(by, to)
+                and self.has_sdp_of_both_parties(sender_tag, receiver_tag)
             )
-            if crosses:  # glare: both offers will be rejected (RFC 3261 §14.2)
-                self.sdp_by_tag[to].received = self.rollback_sdp
-            if crosses or (self.answerer and by in self.sdp_by_tag):
-                self.rollback_sdp = self.sdp_by_tag[by].received
-            self.offerer, self.answerer = by, b""
-        if by in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_SDP_PARTIES_PER_CALL:
-            self.sdp_by_tag[by] = PartySdp(received, rewritten)
+            if is_glare:  # glare: both offers will be rejected (RFC 3261 §14.2)
+                self.sdp_by_tag[receiver_tag].received = self.rollback_sdp
+            if is_glare or (self.answerer and sender_tag in self.sdp_by_tag):
+                self.rollback_sdp = self.sdp_by_tag[sender_tag].received
+            self.offerer, self.answerer = sender_tag, b""
+        if sender_tag in self.sdp_by_tag or len(self.sdp_by_tag) < MAX_SDP_PARTIES_PER_CALL:
+            self.sdp_by_tag[sender_tag] = PartySdp(received, rewritten)
 
 
 def decode_media_session(data: bytes) -> MediaSession:
     """Decode a stored session; unreadable data gives an empty session."""
-    session, side = MediaSession(), PartySdp()
+    session, party_sdp = MediaSession(), PartySdp()
     try:
         pairs = decode_pairs(decompress(data, MAX_SDP_BYTES_PER_CALL))
     except (zlib.error, CorruptRecord):
         return session
     for name, value in pairs:
         if name == b"side":
-            side = session.sdp_by_tag[value] = PartySdp()
+            party_sdp = session.sdp_by_tag[value] = PartySdp()
         elif name == b"received":
-            side.received = value
+            party_sdp.received = value
         elif name == b"sent":
-            side.rewritten = value
+            party_sdp.rewritten = value
         elif name in BYTES_ATTRIBUTES_BY_FIELD:
             setattr(session, BYTES_ATTRIBUTES_BY_FIELD[name], value)
         elif name in STR_ATTRIBUTES_BY_FIELD:

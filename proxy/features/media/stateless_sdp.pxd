@@ -9,5 +9,5 @@ from proxy.sip.message cimport Message
 cpdef bint rewrite_stateless_sdp(
     WorkerContext worker, Message message, object callback, Address receiver=*) except -1
 cpdef object get_sdp_rewriter(WorkerContext worker, Dialog dialog)
-@cython.locals(tracker=DialogTracker, found=Dialog)
+@cython.locals(tracker=DialogTracker, dialog=Dialog)
 cdef Dialog _find_message_dialog(WorkerContext worker, Message message)

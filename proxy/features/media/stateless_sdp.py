@@ -47,10 +47,12 @@ def rewrite_stateless_sdp(
 
 def get_sdp_rewriter(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
     """Return the object that rewrites a call's SDP; for bridged calls it covers both relays."""
-    calls = worker.features.get(CallTracker)
-    if calls is None or calls.bridge_manager is None or dialog.callee_leg_offset < 0:
+    call_tracker = worker.features.get(CallTracker)
+    if call_tracker is None or call_tracker.bridge_manager is None or dialog.callee_leg_offset < 0:
         return worker.features.get(MediaAnchor)
-    handler: MediaAnchor | None = calls.bridge_manager.sdp_rewriter_for(dialog, calls.stores_sdp)
+    handler: MediaAnchor | None = call_tracker.bridge_manager.sdp_rewriter_for(
+        dialog, call_tracker.stores_sdp
+    )
     return handler
 
 
@@ -66,7 +68,7 @@ def _find_message_dialog(worker: WorkerContext, message: Message) -> Dialog | No
     tracker = worker.dialog_tracker
     if tracker is None:
         return None
-    found = None
+    dialog = None
     if not message.is_request and message.method == "INVITE":
-        found = tracker.match_invite(message, parse_via(message.values(VIA)[1]).branch)
-    return found or tracker.match_dialog(message)
+        dialog = tracker.match_invite(message, parse_via(message.values(VIA)[1]).branch)
+    return dialog or tracker.match_dialog(message)

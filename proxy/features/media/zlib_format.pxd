@@ -21,7 +21,7 @@ cpdef bytes decompress(bytes data, object max_bytes)
 cdef bytearray _build_stored_block(bytes text)
 @cython.locals(size=Py_ssize_t, block=bytearray, last_offsets=bytearray, p=Input, q=Output,
                table=Output, bit=Py_ssize_t, offset=Py_ssize_t, length=Py_ssize_t,
-               earlier=Py_ssize_t, slot=Py_ssize_t, longest=Py_ssize_t)
+               match_start=Py_ssize_t, slot=Py_ssize_t, max_length=Py_ssize_t)
 cdef bytearray _build_compressed_block(bytes text)
 @cython.locals(value=int, extra_bits=int)
 cdef Py_ssize_t _put_match(Output q, Py_ssize_t bit, int length, int distance) noexcept

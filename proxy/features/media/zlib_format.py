@@ -93,20 +93,20 @@ def _build_compressed_block(text: bytes) -> bytearray:
     bit = _put_bits(q, 0, FIXED_HUFFMAN_PREFIX, FIXED_HUFFMAN_PREFIX_BITS)
     offset = 0
     while offset < size:
-        length = earlier = 0
+        length = match_start = 0
         if offset + MIN_MATCH_BYTES <= size:
             slot = 4 * (
                 (get_u32(p, offset) * HASH_MULTIPLIER & MASK_32_BITS)
                 >> (32 - MATCH_TABLE_HASH_BITS)
             )
-            earlier = get_u32(table, slot)
+            match_start = get_u32(table, slot)
             put_u32(table, slot, offset)
-            longest = min(size - offset, MAX_MATCH_BYTES)
-            if 0 < offset - earlier <= MAX_MATCH_DISTANCE:
-                while length < longest and p[earlier + length] == p[offset + length]:
+            max_length = min(size - offset, MAX_MATCH_BYTES)
+            if 0 < offset - match_start <= MAX_MATCH_DISTANCE:
+                while length < max_length and p[match_start + length] == p[offset + length]:
                     length += 1
         if length >= MIN_MATCH_BYTES:
-            bit = _put_match(q, bit, length, offset - earlier)
+            bit = _put_match(q, bit, length, offset - match_start)
             offset += length
         else:
             bit = _put_symbol(q, bit, p[offset])

@@ -66,13 +66,17 @@ def add_path(relay: Relay) -> None:
     `relay.strips_path_from_response` is therefore set, which removes Path from the response.
     """
     message = relay.message
-    signer, reach = relay.worker.signer, relay.source.uri_target
+    signer, real_address = relay.worker.signer, relay.source.uri_target
     params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
         if contact.uri:
             params.append(
                 flow_token(
-                    signer, FLOW_TOKEN_PATH_PARAM, PATH_TOKEN_ENCRYPTION_CONTEXT, contact.uri, reach
+                    signer,
+                    FLOW_TOKEN_PATH_PARAM,
+                    PATH_TOKEN_ENCRYPTION_CONTEXT,
+                    contact.uri,
+                    real_address,
                 )
             )
             params.append(_build_endpoint_path_param(CONTACT_PATH_PARAM, parse_uri(contact.uri)))
@@ -132,11 +136,11 @@ class EdgeProxy(Feature):
                 worker.registrar.rules,
                 registrar_without_expiry_limits(worker.registrar),
             )
-        local: Address = worker.identity.listeners[relay.listener]
+        local_address: Address = worker.identity.listeners[relay.listener]
         with suppress(BadMessage):  # the phone already has its 200
             response = parse(worker.transaction_layer.last_response(relay.message))
             granted = copy_register_with_granted_expiry(relay.message, response)
-            self._registrar[1].save(granted, relay.source, local.uri_target, worker.wall_ms)
+            self._registrar[1].save(granted, relay.source, local_address.uri_target, worker.wall_ms)
 
 
 def _target_from_flow_token(relay: Relay) -> Target:
@@ -149,7 +153,7 @@ def _target_from_flow_token(relay: Relay) -> Target:
     signer, tokens = relay.worker.signer, relay.flow_tokens
     for uri in (relay.request_uri, *_restored_contacts(relay)):
         with suppress(BadMessage):
-            if reach := flow_token_address(
+            if real_address := flow_token_address(
                 signer, tokens, FLOW_TOKEN_PATH_PARAM, PATH_TOKEN_ENCRYPTION_CONTEXT, uri
             ):
                 for endpoint in _endpoints_in_path_param(tokens, SOCKET_PATH_PARAM)[:1]:
@@ -157,7 +161,7 @@ def _target_from_flow_token(relay: Relay) -> Target:
                         parse_uri(b"sip:" + endpoint), relay.outgoing_listener
                     )
                 target = target_for(uri)
-                target.received = reach
+                target.received = real_address
                 return target
     return target_for(relay.request_uri)
 

@@ -100,15 +100,15 @@ def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
     """
     try:
         uri = parse_uri(contact.uri)
-        listed = [
+        contacts = [
             (parse_uri(item.uri), item)
             for item in parse_contacts(response.headers(CONTACT))
             if not item.is_wildcard
         ]
     except BadMessage:
         return _expires_header(response)
-    matches = [item for other, item in listed if uri_equal(other, uri)]
-    matches = matches or [item for other, item in listed if other.user == uri.user]
+    matches = [item for contact_uri, item in contacts if uri_equal(contact_uri, uri)]
+    matches = matches or [item for contact_uri, item in contacts if contact_uri.user == uri.user]
     seconds = max((item.expires for item in matches), default=-1)
     return seconds if seconds >= 0 else _expires_header(response)
 

@@ -105,8 +105,8 @@ def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
     if pickup_user is None or request.is_from_colleague:
         return request.is_from_colleague
     domains = request.worker.registrar.rules.domains
-    home = domains.local_domain_for_host(request.uri.host) or b""
-    return is_same_tenant(request.worker, parse_uri(b"sip:" + pickup_user.aor), home)
+    domain = domains.local_domain_for_host(request.uri.host) or b""
+    return is_same_tenant(request.worker, parse_uri(b"sip:" + pickup_user.aor), domain)
 
 
 async def _scan_early_dialogs(
@@ -147,12 +147,12 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     lines += [b"Record-Route: %b\r\n" % value for value in message.values(RECORD_ROUTE)]
     request.reply(180, headers=b"".join(lines))
     tag = worker.signer.local_to_tag(message)
-    replacing = REPLACES_HEADERS_TEMPLATE % (message.call_id, message.from_tag, tag)
+    replaces_headers = REPLACES_HEADERS_TEMPLATE % (message.call_id, message.from_tag, tag)
     contact = remote_target(message)
-    reached = caller_real_address(message, request.source)
+    real_address = caller_real_address(message, request.source)
     # a PBX may be called at its address
-    if not reached and is_trusted_source(worker, request.source):
-        reached = (
+    if not real_address and is_trusted_source(worker, request.source):
+        real_address = (
             request.source.uri_target if canonical_uri_host(contact) == request.source.host else b""
         )
     await request.pause(
@@ -161,7 +161,7 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     # The message is routed to the call's worker by Call-ID, like a datagram (R3).
     socket = worker.identity.listeners[request.listener].uri_target
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
-    fields += [contact, reached, replacing]
+    fields += [contact, real_address, replaces_headers]
     data = CALL_PICKUP_MESSAGE_TYPE.to_bytes(1, "little") + b"\r\n".join(fields)
     if worker.hand_over_to_call_id_owner is None or not worker.hand_over_to_call_id_owner(
         INTERNAL_MESSAGE_LISTENER_ID, b"", data
@@ -176,13 +176,13 @@ def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
 
     `data` is the internal message from the worker that handles the pickup request.
     """
-    socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
+    socket, _, _, key, user, contact, real_address, replaces_headers = data.split(b"\r\n", 7)
     target = _find_registered_contact(worker, user, contact)
     if target is None:
-        target = target_at_real_address(contact, reached, socket)
-        target.provenance = 0 if reached else URI_FROM_REDIRECT_OR_REFER
-    target.headers = replacing
+        target = target_at_real_address(contact, real_address, socket)
+        target.provenance = 0 if real_address else URI_FROM_REDIRECT_OR_REFER
+    target.headers = replaces_headers
     for invite in find_initial_invites(worker, key):
-        context = invite.fork
-        if context is not None and context.open_branch_count and not context.cancelled:
-            context.start_single_target(target, worker.now)
+        fork = invite.fork
+        if fork is not None and fork.open_branch_count and not fork.cancelled:
+            fork.start_single_target(target, worker.now)

@@ -97,14 +97,14 @@ class DialplanRuleSet:
     def find_rule(self, number: str) -> DialplanRule | None:
         """Return the dial plan rule with the highest precedence that matches `number`, or None."""
         exact_matches = (self.exact_rules.get(number), self.caseless_rules.get(number.lower()))
-        found = [rule for rule in exact_matches if rule is not None]
+        candidates = [rule for rule in exact_matches if rule is not None]
         matching = (
             pattern
             for pattern in self.regex_rules
             if pattern.pattern and pattern.pattern.search(number)
         )
-        found += [rule for rule in (next(matching, None),) if rule is not None]
-        return min(found, default=None)
+        candidates += [rule for rule in (next(matching, None),) if rule is not None]
+        return min(candidates, default=None)
 
 
 class Dialplan:
@@ -128,23 +128,27 @@ class Dialplan:
         The worker can do other work between batches. The old rules apply until the generator ends.
         """
         rule_sets: dict[int, DialplanRuleSet] = {}
-        bad = 0
+        invalid_count = 0
         errors: list[str] = []
         for row_index, row in enumerate(rows):
             if row_index % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
                 yield
             try:
-                plan, rule = parse_rule_row(row, row_index)
+                dpid, rule = parse_rule_row(row, row_index)
             except ValueError as error:
-                bad += 1
+                invalid_count += 1
                 if len(errors) < MAX_REPORTED_BAD_ROWS:
                     errors.append(str(error))
             else:
                 if rule is not None:
-                    rule_sets.setdefault(plan, DialplanRuleSet()).add(rule)
+                    rule_sets.setdefault(dpid, DialplanRuleSet()).add(rule)
         for item in rule_sets.values():
             item.regex_rules.sort()
-        self._rule_sets_by_dpid, self.bad_rows, self.bad_row_errors = rule_sets, bad, errors
+        self._rule_sets_by_dpid, self.bad_rows, self.bad_row_errors = (
+            rule_sets,
+            invalid_count,
+            errors,
+        )
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
         """Translate `number` with the dial plan whose `dpid` is `plan`. Return None if no rule
@@ -176,19 +180,23 @@ def parse_rule_row(row: DatabaseRow, row_index: int) -> tuple[int, DialplanRule 
         raise ValueError(
             f"{match!r} has a variable in its repl_exp: substitute it in the policy instead"
         )
-    has_case = _parse_int_column(texts["match_flags"], "match_flags") & 1 == 0
-    pattern = _compile_regex(match, has_case) if numbers["match_op"] == MATCH_REGEX else None
-    taken = _compile_regex(subst, has_case) if subst else None
-    highest_group = (
-        max(map(int, _BACKREFERENCE_PATTERN.findall(replacement)), default=0) if taken else 0
+    is_case_sensitive = _parse_int_column(texts["match_flags"], "match_flags") & 1 == 0
+    pattern = (
+        _compile_regex(match, is_case_sensitive) if numbers["match_op"] == MATCH_REGEX else None
     )
-    if taken and highest_group > taken.groups:
+    subst_pattern = _compile_regex(subst, is_case_sensitive) if subst else None
+    highest_group = (
+        max(map(int, _BACKREFERENCE_PATTERN.findall(replacement)), default=0)
+        if subst_pattern
+        else 0
+    )
+    if subst_pattern and highest_group > subst_pattern.groups:
         raise ValueError(
             f"{match!r} has a repl_exp with \\{highest_group}, which its subst_exp lacks"
         )
     rank = numbers["pr"], row_index
     return numbers["dpid"], DialplanRule(
-        rank, match, pattern, has_case, taken, replacement, texts["attrs"]
+        rank, match, pattern, is_case_sensitive, subst_pattern, replacement, texts["attrs"]
     )
 
 
@@ -205,9 +213,9 @@ def _compile_regex(expression: str, is_case_sensitive: bool) -> re.Pattern[str]:
     ]
     if unknown:
         raise ValueError(f"{expression!r} uses the unsupported character class [:{unknown[0]}:]")
-    plain = _POSIX_CLASS_PATTERN.sub(lambda match: POSIX_CLASSES[match[1]], expression)
+    translated = _POSIX_CLASS_PATTERN.sub(lambda match: POSIX_CLASSES[match[1]], expression)
     try:
-        return re.compile(plain, re.ASCII if is_case_sensitive else re.ASCII | re.IGNORECASE)
+        return re.compile(translated, re.ASCII if is_case_sensitive else re.ASCII | re.IGNORECASE)
     except (re.error, OverflowError) as error:
         raise ValueError(
             f"{expression!r} is not a valid Python regular expression: {error}"

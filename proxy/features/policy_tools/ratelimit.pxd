@@ -14,9 +14,9 @@ cdef class Ratelimit:
     cdef dict _configured_pipes
     cdef readonly int _default_algorithm
 
-    @cython.locals(chosen=int, verdict=int, key=bytes)
+    @cython.locals(algorithm_id=int, verdict=int, key=bytes)
     cpdef bint admit_request(self, str name, object limit, str algorithm, double now) except *
 
 
-@cython.locals(pipes=Ratelimit)
+@cython.locals(rate_limiter=Ratelimit)
 cpdef bint check_rate_limit(WorkerContext worker, str name, object limit, str algorithm) except -1

@@ -30,13 +30,13 @@ class Ratelimit:
     def __init__(
         self,
         pipes: RateLimitTable,
-        declared: dict[str, RateLimitPipeConfig],
+        configured_pipes: dict[str, RateLimitPipeConfig],
         default_algorithm: str,
         counters: Counters,
     ) -> None:
         self.pipes = pipes
         self.counters = counters
-        self._configured_pipes = declared
+        self._configured_pipes = configured_pipes
         self._default_algorithm = algorithms.rate_limit_algorithm_id(default_algorithm)
 
     def admit_request(
@@ -45,21 +45,25 @@ class Ratelimit:
         """Return True if the rate limit (pipe) called `name` admits one more request. Raise
         ValueError if no limit is given or configured.
         """
-        chosen = self._default_algorithm
-        declared = self._configured_pipes.get(name)
-        if declared is not None:
-            chosen = declared.algorithm
+        algorithm_id = self._default_algorithm
+        config = self._configured_pipes.get(name)
+        if config is not None:
+            algorithm_id = config.algorithm
             if limit is None:
-                limit = declared.limit
+                limit = config.limit
         if limit is None:
             raise ValueError(f"pipe {name} is not declared in [ratelimit] pipes and has no limit")
         if not 0 <= limit <= bounds.MAX_RATE_LIMIT:
             raise ValueError(f"limit must be 0 to {bounds.MAX_RATE_LIMIT}, not {limit}")
         if algorithm is not None:
-            known = ALGORITHM_IDS_BY_NAME.get(algorithm)  # the usual spelling needs no call
-            chosen = algorithms.rate_limit_algorithm_id(algorithm) if known is None else known
+            requested_id = ALGORITHM_IDS_BY_NAME.get(algorithm)  # the usual spelling needs no call
+            algorithm_id = (
+                algorithms.rate_limit_algorithm_id(algorithm)
+                if requested_id is None
+                else requested_id
+            )
         key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes
-        verdict = self.pipes.check_request(key, limit, chosen, int(now * 1000))
+        verdict = self.pipes.check_request(key, limit, algorithm_id, int(now * 1000))
         if verdict == _VERDICT_ADMITTED:
             return True
         self.counters.add(PIPES_FULL if verdict == _VERDICT_TABLE_FULL else PIPE_REFUSALS, 1)
@@ -70,7 +74,7 @@ def check_rate_limit(
     worker: WorkerContext, name: str, limit: int | None, algorithm: str | None
 ) -> bool:
     """Return True, and count the use, if one of the worker's pipes admits one more."""
-    pipes = worker.features.get(Ratelimit)
-    if pipes is None:
+    rate_limiter = worker.features.get(Ratelimit)
+    if rate_limiter is None:
         raise RuntimeError("this node has no pipes")
-    return pipes.admit_request(name, limit, algorithm, worker.now)
+    return rate_limiter.admit_request(name, limit, algorithm, worker.now)

@@ -86,13 +86,13 @@ class BranchAwaitingPush(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Poll for the phone's registration and schedule the next poll."""
         if not self.is_done_waiting:
-            pause = (
+            interval = (
                 REGISTRATION_POLL_S
                 if now < self.waiting_since + FAST_REGISTRATION_POLL_DURATION_S
                 else SLOW_REGISTRATION_POLL_S
             )
             # first, because the poll may raise
-            self.notifier.worker.transaction_layer.timers.start(now, pause, self, 0)
+            self.notifier.worker.transaction_layer.timers.start(now, interval, self, 0)
             if not self.notifier.poll_registration(self, now):
                 self.is_done_waiting = True
 
@@ -120,8 +120,8 @@ class PushNotifier(Feature):
         A phone that appears reachable is called at once, and gets the push only if it does not
         respond.
         """
-        context = cast("Fork", branch.fork)
-        request, push_client = context.relay.message, branch.target.push_client
+        fork = cast("Fork", branch.fork)
+        request, push_client = fork.relay.message, branch.target.push_client
         if push_client is None or not self.triggers_push(request.method):
             return False
         waiting_branch = BranchAwaitingPush(self, branch, push_client, request, now)
@@ -136,12 +136,12 @@ class PushNotifier(Feature):
         """Send a push notification and retry a branch that failed although its phone had appeared
         to be reachable.
         """
-        context = cast("Fork", branch.fork)
+        fork = cast("Fork", branch.fork)
         target = branch.target
         push_client = target.push_client
         if (
-            context is None
-            or context.final_status
+            fork is None
+            or fork.final_status
             or branch.is_failover_stopped
             or status == STATUS_TIMEOUT
         ):
@@ -149,12 +149,12 @@ class PushNotifier(Feature):
         if (
             push_client is None
             or push_client.is_unreachable
-            or not self.triggers_push(context.relay.message.method)
+            or not self.triggers_push(fork.relay.message.method)
         ):
             return
         target.push_client = push_client._replace(is_unreachable=True)
-        context.open_branch_count += 1
-        context.start_branch(target, branch.max_breadth, now)
+        fork.open_branch_count += 1
+        fork.start_branch(target, branch.max_breadth, now)
 
     def _store_and_push(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
         """Store a request in shared memory for crash recovery, then send the push notification.
@@ -164,14 +164,14 @@ class PushNotifier(Feature):
         push = self.worker.registrar.rules.push
         key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
         # stored by a crashed worker, which already sent the push
-        known = self.request_store.stored_request_expiry(key)
-        until = known or now_s + int(push.timeout_s if push else 0)
-        if not self.request_store.store(key, relay, until):
+        stored_expiry = self.request_store.stored_request_expiry(key)
+        expires_at = stored_expiry or now_s + int(push.timeout_s if push else 0)
+        if not self.request_store.store(key, relay, expires_at):
             self.worker.counters.add(ids.PUSHES_REFUSED, 1)
             return False
-        waiting_branch.stored_request_key, waiting_branch.deadline = key, now + until - now_s
+        waiting_branch.stored_request_key, waiting_branch.deadline = key, now + expires_at - now_s
         waiting_branch.caller_push_fields = push_caller_fields(relay)
-        if not known:
+        if not stored_expiry:
             self._send_push(waiting_branch, PUSH_EVENT_BY_METHOD[waiting_branch.request.method])
         return True
 
@@ -188,13 +188,13 @@ class PushNotifier(Feature):
         }
         body = orjson.dumps(push | waiting_branch.caller_push_fields)
         worker.counters.add(ids.PUSHES_SENT, 1)
-        answer = worker.features[HttpLookupClient].start_lookup(
+        lookup = worker.features[HttpLookupClient].start_lookup(
             PUSH_SERVICE_PSEUDO_URL, body, "application/json", PUSH_SERVICE_TIMEOUT_S, worker.now
         )
-        if answer.is_done:
-            self.on_push_response(waiting_branch, answer.outcome())
+        if lookup.is_done:
+            self.on_push_response(waiting_branch, lookup.outcome())
         else:
-            answer.waiter = waiting_branch
+            lookup.waiter = waiting_branch
 
     def on_push_response(self, waiting_branch: BranchAwaitingPush, result: HttpResult) -> None:
         """Handle the push service's response; on 410, remove the token and end the branch."""
@@ -224,12 +224,12 @@ class PushNotifier(Feature):
 
         Return True if the branch has to keep waiting.
         """
-        branch, context = waiting_branch.branch, waiting_branch.branch.fork
+        branch, fork = waiting_branch.branch, waiting_branch.branch.fork
         if branch.state == FINAL_RESPONSE_RECEIVED and not branch.status:
             return False  # taken over by another node, which needs the stored request
         if (
-            context is None
-            or context.final_status
+            fork is None
+            or fork.final_status
             or branch.state > CALLING
             or branch.is_failover_stopped
         ):
@@ -240,7 +240,7 @@ class PushNotifier(Feature):
             ):
                 self._send_cancel_push(waiting_branch)
             # a MESSAGE branch is never cancelled
-            if context is not None and branch.state == RESOLVING_DNS:
+            if fork is not None and branch.state == RESOLVING_DNS:
                 self._close_waiting_branch(waiting_branch, now)
             return self._remove_stored_request(waiting_branch)
         phone = self._reregistered_target(waiting_branch)
@@ -271,22 +271,22 @@ class PushNotifier(Feature):
             return None
         waiting_branch.location_commit_stamp = commit_stamp
         for target in lookup(table, push_client.aor, "", worker.wall):
-            found = target.push_client
+            new_push_client = target.push_client
             if (
-                found
-                and found.token == push_client.token
-                and found.last_register_id != push_client.last_register_id
+                new_push_client
+                and new_push_client.token == push_client.token
+                and new_push_client.last_register_id != push_client.last_register_id
             ):
                 return self._route_to_phone(waiting_branch, target)
         return None
 
     def _route_to_phone(self, waiting_branch: BranchAwaitingPush, phone: Target) -> Target | None:
         """Return the target for a re-registered phone, directly or via its home node, or None."""
-        worker, context = self.worker, cast("Fork", waiting_branch.branch.fork)
+        worker, fork = self.worker, cast("Fork", waiting_branch.branch.fork)
         if HomeNodeRouter in worker.features:
-            called = context.relay.request_uri
+            called_uri = fork.relay.request_uri
             target = worker.features[HomeNodeRouter].remote_target_after_push(
-                waiting_branch.request, called, phone
+                waiting_branch.request, called_uri, phone
             )
             if target is not None:
                 return target
@@ -298,24 +298,27 @@ class PushNotifier(Feature):
         """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(ids.PHONES_WOKEN, 1)
         branch, client = waiting_branch.branch, waiting_branch.branch.client_transaction
-        before = branch.target
-        if client is not None and (phone.uri, phone.received) == (before.uri, before.received):
+        old_target = branch.target
+        if client is not None and (phone.uri, phone.received) == (
+            old_target.uri,
+            old_target.received,
+        ):
             if not client.address.transport:  # UDP: it has missed all retransmissions so far
                 self.worker.transaction_layer.send_stateless(
                     client.datagram, client.address, client.listener
                 )
             return
-        context = cast("Fork", branch.fork)
+        fork = cast("Fork", branch.fork)
         phone.push_client = None  # no second push
-        phone.headers = before.headers
-        context.open_branch_count += 1
-        context.start_branch(phone, branch.max_breadth, now)
+        phone.headers = old_target.headers
+        fork.open_branch_count += 1
+        fork.start_branch(phone, branch.max_breadth, now)
         if client is None:
             self._close_waiting_branch(waiting_branch, now)
             return
         # the earlier request may still arrive and must then be cancelled
         branch.is_failover_stopped = True
-        context.on_response_timeout(branch, now)
+        fork.on_response_timeout(branch, now)
         branch.status = STATUS_PHONE_NOT_WOKEN
 
     def _close_waiting_branch(self, waiting_branch: BranchAwaitingPush, now: float) -> None:
@@ -323,9 +326,9 @@ class PushNotifier(Feature):
 
         Either the phone did not register in time, or it did and is called on a new branch.
         """
-        context = cast("Fork", waiting_branch.branch.fork)
+        fork = cast("Fork", waiting_branch.branch.fork)
         waiting_branch.branch.target.push_client = None
-        context.close_branch(waiting_branch.branch, STATUS_PHONE_NOT_WOKEN, None, now)
+        fork.close_branch(waiting_branch.branch, STATUS_PHONE_NOT_WOKEN, None, now)
 
     def _send_cancel_push(self, waiting_branch: BranchAwaitingPush) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""

@@ -34,17 +34,17 @@ async def follow_redirect(
         return outcome
     domains = request.worker.registrar.rules.domains
     phone = _take_redirecting_phone(request.fork, request.branch_count_before_last_relay)
-    called, response, been = request.uri, outcome.response, request.redirect_visited_aors
-    if been is None:
-        been = request.redirect_visited_aors = []
-    been.append(domains.aor_key_for_uri(called))
+    called_uri, response, visited = request.uri, outcome.response, request.redirect_visited_aors
+    if visited is None:
+        visited = request.redirect_visited_aors = []
+    visited.append(domains.aor_key_for_uri(called_uri))
     best_uri = b""
-    if phone is not None and len(been) <= max_redirects:
-        best_uri = _next_redirect_uri(response, phone, called, domains, been)
+    if phone is not None and len(visited) <= max_redirects:
+        best_uri = _next_redirect_uri(response, phone, called_uri, domains, visited)
     if phone is None or not best_uri:
         return _completed_outcome(480)
     return await _route_redirected(
-        request, best_uri, phone.aor, _diversion_for_redirect(called, response), max_redirects
+        request, best_uri, phone.aor, _diversion_for_redirect(called_uri, response), max_redirects
     )
 
 
@@ -56,7 +56,7 @@ async def _route_redirected(
     The forwarded call counts as made by `owner`, the user whose phone sent the 3xx. If the
     forwarded call fails, the request gets its previous Request-URI and headers back.
     """
-    relay, before, forwarder = request.relay_state, request.outcome, request.forwarded_by
+    relay, previous_outcome, forwarder = request.relay_state, request.outcome, request.forwarded_by
     uri, changes, message = (
         relay.request_uri,
         relay.pending_header_changes,
@@ -76,15 +76,15 @@ async def _route_redirected(
         if not was_tracked:  # the policy may have begun to track the call only now
             _record_forwarding_user(request, owner)
         outcome = request.outcome
-        if outcome is None or outcome is before:
+        if outcome is None or outcome is previous_outcome:
             outcome = _completed_outcome(request.fallback_response_status or 480)
         elif not outcome.status:
             await outcome
         # further redirects are billed to the new callee
-        last = await follow_redirect(request, outcome, max_redirects)
+        final_outcome = await follow_redirect(request, outcome, max_redirects)
     finally:
         request.forwarded_by, relay.redirect_or_refer_uri = forwarder, referred_uri
-    if last.status >= 300:
+    if final_outcome.status >= 300:
         _record_forwarding_user(request, b"" if forwarder is None else forwarder.aor)
         request.set_request_uri(uri)
         relay.pending_header_changes, relay.message = changes, message
@@ -93,26 +93,26 @@ async def _route_redirected(
             relay.rewrite_dialog_header(
                 header, relay.header_changes().changed_value(header) or value
             )
-    return last
+    return final_outcome
 
 
 def _message_before_media_relay(request: ProxyRequest) -> Message:
     """Return the request with the policy's SDP, before the media relay rewrote it."""
-    context, message = request.fork, request.relay_state.message
-    if isinstance(context, AnchoredFork) and message in context.rewritten_offers.values():
-        return context.original_request
+    fork, message = request.fork, request.relay_state.message
+    if isinstance(fork, AnchoredFork) and message in fork.rewritten_offers.values():
+        return fork.original_request
     return message
 
 
 def _record_forwarding_user(request: ProxyRequest, user: bytes) -> None:
     """Store the forwarding user, to whom the call is billed, in the dialog record."""
 
-    def name(record: DialogRecord) -> bool:
+    def store_user(record: DialogRecord) -> bool:
         record.forwarded_by = user
         return True
 
     if request.dialog is not None:
-        request.dialog.edit_record(name)
+        request.dialog.edit_record(store_user)
 
 
 def _next_redirect_uri(
@@ -125,7 +125,7 @@ def _next_redirect_uri(
     """
     try:
         contacts = parse_contacts(response.headers(CONTACT))
-        own = parse_uri(phone.uri).host
+        phone_host = parse_uri(phone.uri).host
     except BadMessage:
         return b""
     for contact in sorted(
@@ -135,7 +135,7 @@ def _next_redirect_uri(
     ):
         try:
             uri = parse_uri(contact.uri.partition(b"?")[0])
-            if uri.scheme == b"tel" or uri.host == own:
+            if uri.scheme == b"tel" or uri.host == phone_host:
                 uri = parse_uri(uri_with(called_uri, uri.user, None, None))
             if domains.aor_key_for_uri(uri) not in visited:
                 return uri.raw
@@ -166,12 +166,12 @@ def _take_redirecting_phone(fork: Fork | None, first_branch: int) -> Target | No
     """
     if fork is None:
         return None
-    chosen = fork.best_failed_branch(first_branch)
-    is_new = 300 <= chosen.status < 400
+    best = fork.best_failed_branch(first_branch)
+    is_redirect = 300 <= best.status < 400
     for branch in fork.branches:
         if 300 <= branch.status < 400:
             branch.status, branch.response = 480, None
-    return chosen.target if is_new and chosen.target.aor else None
+    return best.target if is_redirect and best.target.aor else None
 
 
 def _completed_outcome(status: int) -> Outcome:

@@ -109,13 +109,13 @@ class DelayedRegisterResponses(Feature):
 
     def send_responses_once_stored(self, data: bytes = b"") -> None:
         """Send the responses whose changes the database has stored."""
-        done = self.change_ring.processed_position(self.change_ring_reader_index)
-        # read after `done`, so it has all rejections up to there
-        is_doubtful = self.rejected_writes.reload_if_changed()
+        stored_position = self.change_ring.processed_position(self.change_ring_reader_index)
+        # read after `stored_position`, so it has all rejections up to there
+        has_new_rejections = self.rejected_writes.reload_if_changed()
         queue = self.queue
-        while queue and queue[0][0] <= done:
+        while queue and queue[0][0] <= stored_position:
             position, _, request, result, version = queue.popleft()
-            if not is_doubtful or not self._reject_if_not_stored(
+            if not has_new_rejections or not self._reject_if_not_stored(
                 request, result, position, version
             ):
                 request.send_response(result.status, result.reason, result.headers, b"")
@@ -156,7 +156,7 @@ def _newest_binding_version(
     record = table.read_with_commit_stamp(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0
-    same = [
+    versions = [
         binding.version for binding in decode(record) if binding.call_id == request.message.call_id
     ]
-    return max(same, default=0)
+    return max(versions, default=0)

@@ -38,9 +38,9 @@ class PendingRegisterSave:
 
     def resume(self, pending: Pending) -> None:
         """Send the response that the storage process built, or 503 if it failed."""
-        request, answer = self.request, pending.result
-        if answer and answer.status == 0 and answer.rows:
-            status, reason, headers = answer.rows[0]
+        request, result = self.request, pending.result
+        if result and result.status == 0 and result.rows:
+            status, reason, headers = result.rows[0]
             request.send_response(int(status), reason, headers, b"")
         else:
             self.client.reply_unavailable(request)
@@ -59,11 +59,11 @@ class PendingLocationFetch:
 
     def resume(self, pending: Pending) -> None:
         """Cache the fetched record and start the policy; reply 503 if the query failed."""
-        answer = pending.result
-        if not answer or answer.status != 0:
+        result = pending.result
+        if not result or result.status != 0:
             self.client.reply_unavailable(self.request)
             return
-        self.client.cache_record(self.key, answer.rows[0][0] if answer.rows else None)
+        self.client.cache_record(self.key, result.rows[0][0] if result.rows else None)
         self.request.start(self.policy)
 
 

@@ -127,12 +127,12 @@ class StirShakenCallState(TimerOwner):
         lines = request.relay_state.header_changes().lines_to_insert
         if self.added_header_lines:
             lines[:] = [line for line in lines if line not in self.added_header_lines]
-        before = list(lines)
+        old_lines = list(lines)
         may_divert = verdict is None or verdict.ok
         signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert)
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
         lines = request.relay_state.header_changes().lines_to_insert
-        self.added_header_lines += [line for line in lines if line not in before]
+        self.added_header_lines += [line for line in lines if line not in old_lines]
         self.signed_origid, self.signed_at = signature.origid, request.worker.wall
         self.signed_uri_and_headers = self._current_uri_and_headers()
         self.update_cdr()
@@ -146,9 +146,9 @@ class StirShakenCallState(TimerOwner):
         if is_recent and self.signed_uri_and_headers == self._current_uri_and_headers():
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
-        ours = [line for line in self.added_header_lines if line.startswith(b"Identity:")]
+        own_identities = [line for line in self.added_header_lines if line.startswith(b"Identity:")]
         lines = self.request.relay_state.header_changes().lines_to_insert
-        return not ours or any(line in lines for line in ours)
+        return not own_identities or any(line in lines for line in own_identities)
 
     def update_cdr(self) -> None:
         """Store the attestation, origid and verstat in the call's dialog, if it has one yet."""

@@ -34,8 +34,8 @@ def canonical_number(text: str) -> str:
 
 def number_in_uri(uri: bytes) -> str:
     """Return the number in a sip, sips or tel URI, without parameters such as `rn`; else ""."""
-    if plain := _PLAIN_NUMBER_URI_PATTERN.match(uri):
-        return plain[1].decode()
+    if match := _PLAIN_NUMBER_URI_PATTERN.match(uri):
+        return match[1].decode()
     try:
         parsed = parse_uri(uri)
     except BadMessage:
@@ -82,12 +82,12 @@ def calling_number(relay: Relay) -> str:
     for value in asserted_identities(relay):
         if number := number_in_name_addr(value):
             return number
-    changed = (
+    new_value = (
         b""
         if relay.pending_header_changes is None
         else relay.pending_header_changes.changed_value(FROM)
     )
-    return number_in_name_addr(changed) if changed else number_in_uri(relay.message.from_uri)
+    return number_in_name_addr(new_value) if new_value else number_in_uri(relay.message.from_uri)
 
 
 def received_calling_number(relay: Relay) -> str:
@@ -100,10 +100,10 @@ def received_calling_number(relay: Relay) -> str:
 
 def called_number(relay: Relay) -> str:
     """Return the number in To, else in the Request-URI, after the policy's changes."""
-    changed = (
+    new_value = (
         b""
         if relay.pending_header_changes is None
         else relay.pending_header_changes.changed_value(TO)
     )
-    number = number_in_name_addr(changed) if changed else number_in_uri(relay.message.to_uri)
+    number = number_in_name_addr(new_value) if new_value else number_in_uri(relay.message.to_uri)
     return number or number_in_uri(relay.request_uri)

@@ -107,8 +107,8 @@ def parse_identity(value: bytes) -> Passport | None:
     """
     token = value.partition(b";")[0]
     parts = token.strip().split(b".")
-    is_small = len(parts[0]) + len(value) - len(token) <= _MAX_CACHED_HEADER_BYTES
-    read_header = _read_header_cached if is_small else _read_header
+    is_cacheable = len(parts[0]) + len(value) - len(token) <= _MAX_CACHED_HEADER_BYTES
+    read_header = _read_header_cached if is_cacheable else _read_header
     ppt, url = read_header(parts[0], value[len(token) :])
     if not ppt:
         return None
@@ -165,10 +165,10 @@ def _passport_from_claims(
     if isinstance(iat, bool) or not isinstance(iat, (int, float)):
         raise _invalid_identity_error("the iat claim is not a number")
     orig = _canonical_claim_number(_telephone_number_of_claim(claims, "orig"), "orig")
-    called = _telephone_number_of_claim(claims, "dest")
-    if not isinstance(called, list) or not called:
-        called = [called]
-    dest = tuple([_canonical_claim_number(item, "dest") for item in called])
+    destinations = _telephone_number_of_claim(claims, "dest")
+    if not isinstance(destinations, list) or not destinations:
+        destinations = [destinations]
+    dest = tuple([_canonical_claim_number(item, "dest") for item in destinations])
     if ppt == PPT_DIV:
         div = _canonical_claim_number(_telephone_number_of_claim(claims, "div"), "div")
         return Passport(ppt, url, iat, orig, dest, div, "", "", signed_data, signature)

@@ -90,8 +90,8 @@ class AuthenticationService:
         if not diversions and number_in_uri(relay.request_uri) in destinations:
             return
         dialled = number_in_uri(relay.message.request_uri)
-        forwarded = dialled if dialled in destinations else destinations[-1]
-        self._add_diversion(relay, original.orig, forwarded)
+        diverted_number = dialled if dialled in destinations else destinations[-1]
+        self._add_diversion(relay, original.orig, diverted_number)
 
     def _add_diversion(self, relay: Relay, caller: str, diverted_number: str) -> None:
         """Add a `div` PASSporT if the Request-URI has another number than `diverted_number`."""

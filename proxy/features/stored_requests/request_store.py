@@ -112,9 +112,9 @@ class RequestStore(Feature):
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""
         if self.table.read_with_commit_stamp(key)[0] is not None:
-            ended = Binding(PLACEHOLDER_CONTACT)
-            ended.expires, ended.origin = self.worker.wall, self.worker.registrar.rules.node
-            self._write(key, ended)
+            tombstone = Binding(PLACEHOLDER_CONTACT)
+            tombstone.expires, tombstone.origin = self.worker.wall, self.worker.registrar.rules.node
+            self._write(key, tombstone)
 
     def _write(self, key: bytes, binding: Binding) -> bool:
         """Write a stored request, encoded as `binding`, to the shared table; return False on
@@ -141,9 +141,9 @@ class RequestStore(Feature):
         """Return the unexpired stored requests of all nodes."""
         rows: list[StoredRequest] = []
         for batch in iter_batches(self.table.scan, SCAN_BATCH_ROWS):
-            waiting = [_decode_stored_request(payload) for _, payload in batch]
+            requests = [_decode_stored_request(payload) for _, payload in batch]
             rows += [
-                row for row in waiting if row is not None and row.expires_at > self.worker.wall
+                row for row in requests if row is not None and row.expires_at > self.worker.wall
             ]
         return rows
 

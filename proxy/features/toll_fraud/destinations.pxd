@@ -21,7 +21,7 @@ cpdef bint is_destination_allowed(Relay relay, Target target, Address address) e
 @cython.locals(protected=ProtectedAddresses)
 cpdef bint is_protected_address(WorkerContext worker, Address address) except -1
 @cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
-               source=bytes, is_known=bint, is_party=bint)
+               source=bytes, is_verified=bint, is_party=bint)
 cdef bint _is_allowed_for_dialog(Relay relay, Target target, Address address) except -1
 cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)

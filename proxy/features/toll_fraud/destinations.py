@@ -80,23 +80,23 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
     ):
         return True
     if target.provenance == URI_FROM_REGISTRATION:
-        allowed, origin = _is_allowed_for_binding(worker, target, address), "registered contact"
+        is_allowed, origin = _is_allowed_for_binding(worker, target, address), "registered contact"
     elif target.provenance == URI_FROM_SIGNED_ROUTE:
-        allowed, origin = _is_allowed_for_dialog(relay, target, address), "in-dialog target"
+        is_allowed, origin = _is_allowed_for_dialog(relay, target, address), "in-dialog target"
     elif target.provenance == URI_FROM_UNSIGNED_ROUTE:
         is_known = bool(relay.authenticated_caller) or is_trusted_source(worker, relay.source)
-        allowed, origin = (
+        is_allowed, origin = (
             is_known or relay.message.method not in CHARGEABLE_METHODS,
             "in-dialog target",
         )
     else:
-        allowed, origin = False, "redirect or transfer target"
-    if not allowed:
+        is_allowed, origin = False, "redirect or transfer target"
+    if not is_allowed:
         target.provenance |= URI_DENIED_AS_TOLL_FRAUD
         worker.counters.add(FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
         report_denial(relay, REJECTED_FORBIDDEN_TARGET, denial_status(target), detail, target.aor)
-    return allowed
+    return is_allowed
 
 
 def denial_status(target: Target) -> int:
@@ -170,12 +170,12 @@ def _is_allowed_for_binding(worker: WorkerContext, binding: Target, address: Add
     if host != hosts[0] and not _are_same_carrier_or_pbx(worker, hosts[0], host):
         return False
     # The edge proxy forwards along the rest of the Path, and gateways may trust it as well.
-    later = [parse_name_addr(value).uri for value in split_commas(binding.path)[1:]]
-    hops = [(uri, [host, *hosts]) for uri in later] + [(binding.uri, hosts[-1:])]
+    later_uris = [parse_name_addr(value).uri for value in split_commas(binding.path)[1:]]
+    hops = [(uri, [host, *hosts]) for uri in later_uris] + [(binding.uri, hosts[-1:])]
     return not any(
-        canonical_uri_host(uri) not in own
-        and _is_protected_host_behind_edge_proxy(worker, uri, hosts[0], uri in later)
-        for uri, own in hops
+        canonical_uri_host(uri) not in allowed_hosts
+        and _is_protected_host_behind_edge_proxy(worker, uri, hosts[0], uri in later_uris)
+        for uri, allowed_hosts in hops
     )
 
 
@@ -199,8 +199,8 @@ def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
 
     The port is ignored.
     """
-    own = any(address.host == host for host, _ in worker.identity.local_host_ports)
-    return own or is_protected_address(worker, address)
+    is_own_host = any(address.host == host for host, _ in worker.identity.local_host_ports)
+    return is_own_host or is_protected_address(worker, address)
 
 
 def _is_protected_host_behind_edge_proxy(
@@ -239,12 +239,12 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
     """
     gateways = worker.features[ProtectedAddresses].gateways
     if gateways is not None and other_host in gateways.sources.hosts:
-        ours, theirs = (
+        host_gateways, other_gateways = (
             gateways.sources.gateways_at_host(host),
             gateways.sources.gateways_at_host(other_host),
         )
-        sets = (set(item.members) for item in gateways.sets.values())
-        return any(members & ours and members & theirs for members in sets)
+        member_sets = (set(item.members) for item in gateways.sets.values())
+        return any(members & host_gateways and members & other_gateways for members in member_sets)
     group = worker.features[ProtectedAddresses].address_group_id(host)
     return group >= 0 and group == worker.features[ProtectedAddresses].address_group_id(other_host)
 
@@ -263,13 +263,13 @@ def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bo
         payload, leg = dialog.encoded_record, dialog.callee_leg_offset
         # OpenSIPS records no source
         seen_at = source = read_dialog_string(payload, SOURCE_ADDRESS_INDEX)
-        is_known = not source
+        is_verified = not source
         if dialog.from_caller:
             seen_at = read_leg_string(payload, leg, LEG_DESTINATION_INDEX)
         elif get_u32(payload, FLAGS_OFFSET) & FLAG_CALLER_TLS_VERIFIED:
-            is_known = True
-        if is_known or seen_at:
-            is_party = is_known or _is_allowed_for_party(relay.worker, seen_at, address, method)
+            is_verified = True
+        if is_verified or seen_at:
+            is_party = is_verified or _is_allowed_for_party(relay.worker, seen_at, address, method)
             # a spiral's second pass has tokens
             if not is_party and not _has_trusted_party_route_param(relay):
                 return False
@@ -351,13 +351,13 @@ def _is_allowed_for_party(
     """
     if party_address == address.uri_target:
         return True
-    seen = address_in_uri(b"sip:" + party_address)
-    if seen is None:
+    seen_address = address_in_uri(b"sip:" + party_address)
+    if seen_address is None:
         return method not in CHARGEABLE_METHODS
-    host = canonical_address_host(seen)
+    host = canonical_address_host(seen_address)
     if host == canonical_address_host(address):
         return True
-    if not is_protected_address(worker, seen):
+    if not is_protected_address(worker, seen_address):
         return False
     return method not in CHARGEABLE_METHODS or _may_reach_party_at_host(
         worker, host, canonical_address_host(address)
@@ -443,8 +443,8 @@ def is_generated_request_allowed(
     if not record.source or (to_caller and record.flags & FLAG_CALLER_TLS_VERIFIED):
         return True  # OpenSIPS records no source
     seen_at = record.source if to_caller else leg.destination
-    allowed = _is_allowed_for_party(worker, seen_at, address, method)
-    return allowed or _deny_generated_request(worker, method, address)
+    is_allowed = _is_allowed_for_party(worker, seen_at, address, method)
+    return is_allowed or _deny_generated_request(worker, method, address)
 
 
 def is_generated_request_to_binding_allowed(

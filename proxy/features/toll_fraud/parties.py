@@ -62,8 +62,8 @@ def find_dialog_party(
     worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: bool
 ) -> DialogParty:
     """Return the caller of a dialog, or its callee `leg`."""
-    seen = record.source if is_caller else leg.destination
-    host = canonical_uri_host(b"sip:" + seen) if seen else b""
+    address = record.source if is_caller else leg.destination
+    host = canonical_uri_host(b"sip:" + address) if address else b""
     if not is_party_present(record, is_caller):
         return DialogParty(b"", host, None)
     if not is_caller:
@@ -118,9 +118,9 @@ def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     """Return True if `host` is where a registered contact is: the source of its REGISTER, its next
     hop, or the cluster node at which it registered.
     """
-    homes = worker.features.get(HomeNodeRouter)
-    home = b"" if homes is None else homes.peer_addresses.get(binding.origin, b"")
-    if home and canonical_uri_host(b"sip:" + home) == host:
+    router = worker.features.get(HomeNodeRouter)
+    home_address = b"" if router is None else router.peer_addresses.get(binding.origin, b"")
+    if home_address and canonical_uri_host(b"sip:" + home_address) == host:
         return True
     if host in verified_register_source_hosts(worker, binding):
         return True
@@ -155,5 +155,5 @@ def are_in_same_tenant(worker: WorkerContext, aor: bytes, other_aor: bytes) -> b
     """Return True if two AoRs are in the same domain, or if the server is configured to ignore the
     domain of users.
     """
-    same = aor.rpartition(b"@")[2] == other_aor.rpartition(b"@")[2]
-    return same or not worker.registrar.rules.domains.has_per_domain_users
+    is_same_domain = aor.rpartition(b"@")[2] == other_aor.rpartition(b"@")[2]
+    return is_same_domain or not worker.registrar.rules.domains.has_per_domain_users

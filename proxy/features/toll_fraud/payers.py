@@ -31,10 +31,12 @@ def user_billed_for_parking_recall(
     call from the address of that PBX or gateway.
     """
     aor = local_aor(worker, target)
-    is_proven = (
+    is_verified = (
         aor in (record.forwarded_by, caller_account(record))
         or Authentication not in worker.features
     )
     return (
-        user_for_aor(worker, aor) if aor and (is_proven or get_live_bindings(worker, aor)) else None
+        user_for_aor(worker, aor)
+        if aor and (is_verified or get_live_bindings(worker, aor))
+        else None
     )

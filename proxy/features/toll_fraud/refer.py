@@ -97,8 +97,8 @@ def _tracked_parties(relay: Relay) -> tuple[DialogParty, DialogParty] | None:
     """Return the sender and the recipient of an in-dialog request; None if it has no dialog
     record.
     """
-    calls = relay.worker.features.dialog_observer
-    dialog = None if calls is None or not relay.message.to_tag else calls.find_dialog(relay)
+    observer = relay.worker.features.dialog_observer
+    dialog = None if observer is None or not relay.message.to_tag else observer.find_dialog(relay)
     return (
         None
         if dialog is None or dialog.callee_leg_offset < 0

@@ -33,10 +33,10 @@ def needs_unreplicated_dialog_record(relay: Relay) -> bool:
     if not is_dialog_record_missing(relay) or _is_receiver_address_known(tracker, relay):
         return False
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
-    known = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
-    if known is not None and known.did == relay.did:
+    dialog = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
+    if dialog is not None and dialog.did == relay.did:
         # A live call lacks the callee's address until a 2xx that the peer saw has been applied.
-        if not known.is_live:
+        if not dialog.is_live:
             return False
     elif tracker.store.peer_replication_state() == PEERS_IN_SYNC:
         return False

@@ -102,8 +102,8 @@ def external_dialog_id_changes(
     changes: HeaderLineChanges = {}
     if to_callee and hiding_state.call_id_prefix:
         caller = message.from_tag if message.is_request else message.to_tag
-        shown = external_call_id(signer, hiding_state.call_id_prefix, message.call_id, caller)
-        changes[message.first_header_index(CALL_ID)] = shown
+        external_id = external_call_id(signer, hiding_state.call_id_prefix, message.call_id, caller)
+        changes[message.first_header_index(CALL_ID)] = external_id
     if hiding_state.is_b2bua:
         changes |= _b2bua_id_changes(signer, hiding_state, to_callee, message)
     return changes
@@ -117,10 +117,10 @@ def _b2bua_id_changes(
     """
     if not hiding_state.is_b2bua:
         return {}
-    speaker = TO_CALLER if to_callee else TO_CALLEE
+    sender = TO_CALLER if to_callee else TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
     changes = header_changes_for_tag(
-        message, header, external_tag(signer, hiding_state, speaker, tag)
+        message, header, external_tag(signer, hiding_state, sender, tag)
     )
     shift = hiding_state.cseq_offset(to_callee) if message.is_request else 0
     if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
@@ -220,10 +220,10 @@ def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
 def internal_dialog_ref(signer: Signer, value: bytes) -> bytes:
     """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
     call_id, semicolon, tags = value.partition(b";")
-    own = DIALOG_TAG_PARAM_PATTERN.sub(
+    internal_tags = DIALOG_TAG_PARAM_PATTERN.sub(
         lambda match: match[1] + match[2] + internal_tag(signer, match[3]), tags
     )
-    return internal_call_id(signer, call_id.strip()) + semicolon + own
+    return internal_call_id(signer, call_id.strip()) + semicolon + internal_tags
 
 
 def parse_internal_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
@@ -235,22 +235,24 @@ def external_dialog_ref(
     signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, value: bytes
 ) -> bytes:
     """Translate a Replaces, Join or Target-Dialog value to the identifiers one party sees."""
-    speaker = TO_CALLER if to_callee else TO_CALLEE
+    sender = TO_CALLER if to_callee else TO_CALLEE
 
-    def show(found: re.Match[bytes]) -> bytes:
-        is_own = found[1].lower() in RECEIVER_TAG_PARAM_NAMES
-        tag = found[3] if is_own else external_tag(signer, hiding_state, speaker, found[3])
-        return found[1] + found[2] + tag
+    def translate_tag(match: re.Match[bytes]) -> bytes:
+        is_own = match[1].lower() in RECEIVER_TAG_PARAM_NAMES
+        tag = match[3] if is_own else external_tag(signer, hiding_state, sender, match[3])
+        return match[1] + match[2] + tag
 
     call_id, semicolon, tags = value.partition(b";")
     if to_callee:
-        others = (
-            found[3]
-            for found in DIALOG_TAG_PARAM_PATTERN.finditer(tags)
-            if found[1].lower() not in RECEIVER_TAG_PARAM_NAMES
+        other_tags = (
+            match[3]
+            for match in DIALOG_TAG_PARAM_PATTERN.finditer(tags)
+            if match[1].lower() not in RECEIVER_TAG_PARAM_NAMES
         )
-        call_id = external_call_id(signer, hiding_state.call_id_prefix, call_id, next(others, b""))
-    return call_id + semicolon + DIALOG_TAG_PARAM_PATTERN.sub(show, tags)
+        call_id = external_call_id(
+            signer, hiding_state.call_id_prefix, call_id, next(other_tags, b"")
+        )
+    return call_id + semicolon + DIALOG_TAG_PARAM_PATTERN.sub(translate_tag, tags)
 
 
 def to_tag_from_replaces(request: Message) -> bytes:

@@ -12,8 +12,8 @@ cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 @cython.locals(name=bytes, cached=bytes, texts=list)
 cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller_tag)
 @cython.locals(
-    letters=Bytes, count=int, i=int, k=int, partial_hash="unsigned int", third="unsigned int",
-    before_last="unsigned int",
+    letters=Bytes, count=int, i=int, j=int, partial_hash="unsigned int",
+    third_letter="unsigned int", before_last="unsigned int",
 )
 cdef bytes _worker_affinity_suffix(unsigned int prefix_hash, unsigned int target_hash)
 @cython.locals(offset=Py_ssize_t, texts=list)

@@ -70,12 +70,12 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
     before_last = target_hash % SHARD_COUNT * FNV_PRIME_INVERSE % SHARD_COUNT
     for i in range(count):
         partial_hash = (prefix_hash ^ letters[i]) % SHARD_COUNT * FNV_PRIME % SHARD_COUNT
-        for k in range(count):
-            third = (
-                (partial_hash ^ letters[k]) % SHARD_COUNT * FNV_PRIME ^ before_last
+        for j in range(count):
+            third_letter = (
+                (partial_hash ^ letters[j]) % SHARD_COUNT * FNV_PRIME ^ before_last
             ) % SHARD_COUNT
-            if third < ASCII_CODE_COUNT and find_byte(letters, 0, count, third) >= 0:
-                return bytes((letters[i], letters[k], third))
+            if third_letter < ASCII_CODE_COUNT and find_byte(letters, 0, count, third_letter) >= 0:
+                return bytes((letters[i], letters[j], third_letter))
     raise AssertionError("no three letters lead there")
 
 

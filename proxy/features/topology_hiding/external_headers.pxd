@@ -17,9 +17,9 @@ cpdef bytes _external_contact(Signer signer, TopologyHidingState hiding_state, b
 cpdef dict external_contact_changes(
     Signer signer, TopologyHidingState hiding_state, bytes party, Message message
 )
-@cython.locals(data=bytes, draft=BytesBuilder, offset=int, index=int, last=int, line=int,
-               changed=bytes)
+@cython.locals(data=bytes, draft=BytesBuilder, offset=int, index=int, last_index=int, line=int,
+               new_value=bytes)
 cpdef bytes rewrite_message(Message message, dict changes, bytes lines=*, bytes request_uri=*)
 cpdef remove_header_lines(dict changes, Message message, int first_line)
-@cython.locals(index=int, found=list)
+@cython.locals(index=int, indexes=list)
 cpdef list header_line_indexes(Message message, int header)

@@ -76,19 +76,19 @@ def rewrite_message(
         draft.add(request_uri)
         draft.add(b" SIP/2.0\r\n")
         offset = message.first_line_end
-    last = -1
+    last_index = -1
     for _ in range(len(changes)):  # in ascending order; cheaper than sorting so few lines
         index = message.header_count
         for line in changes:
-            if last < line < index:
+            if last_index < line < index:
                 index = line
-        last = index
-        changed = changes[index]
-        if changed is None:
+        last_index = index
+        new_value = changes[index]
+        if new_value is None:
             draft.add_slice(data, offset, message.name_start[index])
         else:
             draft.add_slice(data, offset, message.value_start[index])
-            draft.add(changed)
+            draft.add(new_value)
             draft.add(b"\r\n")
         offset = message.name_start[index + 1]
     draft.add_slice(data, offset, message.headers_end)
@@ -109,9 +109,9 @@ def remove_header_lines(changes: HeaderLineChanges, message: Message, first_line
 
 def header_line_indexes(message: Message, header: int) -> list[int]:
     """Return the indexes of all lines of a header."""
-    found = []
+    indexes = []
     index = message.first_header_index(header)
     while index >= 0:
-        found.append(index)
+        indexes.append(index)
         index = message.next_header_index(index)
-    return found
+    return indexes

@@ -64,8 +64,10 @@ class TopologyHiding(TopologyFilter):
         It is read from the dialog record. Without a record, the default state applies if the policy
         uses topology hiding.
         """
-        known = find_invite_hiding_state(self.worker, request)
-        return TopologyHidingState() if known is None and self.used_by_policy else known
+        hiding_state = find_invite_hiding_state(self.worker, request)
+        return (
+            TopologyHidingState() if hiding_state is None and self.used_by_policy else hiding_state
+        )
 
     def build_hidden_branch_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int

@@ -49,15 +49,23 @@ def _reject_reinvite_on_glare(relay: Relay, dialog: Dialog) -> None:
     """
     worker = relay.worker
     layer = worker.transaction_layer
-    own = layer.find_cancelled_invite(relay.message)
-    other = layer.server_transactions.find(
+    own_invite = layer.find_cancelled_invite(relay.message)
+    pending_invite = layer.server_transactions.find(
         "INVITE", read_extension_field(dialog.encoded_record, b"asked")
     )
-    if other is not None and other is not own and other.state < TransactionState.COMPLETED:
-        status = 500 if other.transaction_user.relay_state.from_caller == relay.from_caller else 491
+    if (
+        pending_invite is not None
+        and pending_invite is not own_invite
+        and pending_invite.state < TransactionState.COMPLETED
+    ):
+        status = (
+            500
+            if pending_invite.transaction_user.relay_state.from_caller == relay.from_caller
+            else 491
+        )
         raise RequestRejected(
             reason_phrase(status).decode(), status, RETRY_AFTER_HEADER if status == 500 else b""
         )
-    if own is not None:
-        layer.timers.start(worker.now, 0.0, own.transaction_user, 0)
-        dialog.update_extensions(lambda payload: {b"asked": own.key})
+    if own_invite is not None:
+        layer.timers.start(worker.now, 0.0, own_invite.transaction_user, 0)
+        dialog.update_extensions(lambda payload: {b"asked": own_invite.key})

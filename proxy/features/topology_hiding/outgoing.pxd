@@ -26,14 +26,17 @@ cdef int VIA
 
 @cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,
                message=Message, received=Message, dialog=Dialog, signer=Signer, from_caller=bint,
-               to_callee=bint, has_timers=bint, kind=bytes, top=int, changes=dict, lower_vias=bytes,
+               to_callee=bint, has_timers=bint, kind=bytes, top_via_index=int, changes=dict,
+               lower_vias=bytes,
                sender_target=bytes, encoded_timer=bytes, translation=bytes, token=bytes,
-               lines=bytes, texts=list, back=bytes)
+               lines=bytes, texts=list, routes_to_callee=bytes)
 cpdef bytes build_hidden_request(
     Relay relay, Target target, bytes branch, int listener, int breadth
 )
 cdef TopologyHidingState _outgoing_leg_hiding_state(Dialog dialog, TopologyHidingState hiding_state)
-@cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")
+@cython.locals(
+    routes=list, flags=bytes, own_count=int, own_routes=bytes, to_caller=bytes, cseq="long long"
+)
 cdef TopologyHidingState _hiding_state_from_request(
     Message request, TopologyHidingState hiding_state, Relay relay
 )

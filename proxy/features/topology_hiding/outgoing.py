@@ -84,12 +84,12 @@ def build_hidden_request(
     elif (
         not from_caller and not hiding_state.routes_to_callee and not hiding_state.has_dialog_record
     ):
-        back = _route_set_to_callee(received, relay.source)
+        routes_to_callee = _route_set_to_callee(received, relay.source)
         flags, prefix, own_routes, to_caller, _ = hiding_state.to_fields()
-        hiding_state = TopologyHidingState(flags, prefix, own_routes, to_caller, back)
-    top = message.first_header_index(VIA)
+        hiding_state = TopologyHidingState(flags, prefix, own_routes, to_caller, routes_to_callee)
+    top_via_index = message.first_header_index(VIA)
     changes: HeaderLineChanges = {}
-    remove_header_lines(changes, message, message.next_header_index(top))
+    remove_header_lines(changes, message, message.next_header_index(top_via_index))
     remove_header_lines(changes, message, message.first_header_index(RECORD_ROUTE))
     to_callee, outgoing_state = from_caller, hiding_state
     if message.to_tag and dialog is not None:
@@ -107,7 +107,7 @@ def build_hidden_request(
         translation = kind + encode_dialog_id_translation(outgoing_state, to_callee)
         texts = [translation, lower_vias, sender_target, encoded_timer, *hiding_state.to_fields()]
         token = encrypt_token(signer, message.branch, texts, True)
-        changes[top] = message.value(top) + b";th=" + token
+        changes[top_via_index] = message.value(top_via_index) + b";th=" + token
     if outgoing_state.call_id_prefix or outgoing_state.is_b2bua:
         changes |= external_dialog_id_changes(signer, outgoing_state, to_callee, message)
     changes |= external_contact_changes(
@@ -147,15 +147,15 @@ def _hiding_state_from_request(
     server's.
     """
     routes, flags = request.values(RECORD_ROUTE), hiding_state.flags
-    own = 2 if routes and contains_text(routes[0], b";r2=on") else 1
+    own_count = 2 if routes and contains_text(routes[0], b";r2=on") else 1
     if relay.dialog is not None:
         flags += FLAG_HAS_DIALOG_RECORD
         if hiding_state.is_b2bua:
             cseq = relay.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
-    ours, to_caller = b", ".join(routes[:own]), b", ".join(routes[own:])
+    own_routes, to_caller = b", ".join(routes[:own_count]), b", ".join(routes[own_count:])
     return TopologyHidingState(
-        flags, hiding_state.call_id_prefix, ours, to_caller, hiding_state.routes_to_callee
+        flags, hiding_state.call_id_prefix, own_routes, to_caller, hiding_state.routes_to_callee
     )
 
 
@@ -177,12 +177,14 @@ def find_invite_hiding_state(worker: WorkerContext, request: Message) -> Topolog
     """
     key = dialog_key(request.call_id, request.from_tag)
     dialog = None if worker.dialog_tracker is None else worker.dialog_tracker.get_dialog(key)
-    known = None
+    hiding_state = None
     if dialog is not None and dialog.encoded_record[LEG_COUNT_OFFSET]:
-        known = read_hiding_state(dialog.encoded_record, RECORD_HEADER_BYTES)
-    if known is None:
+        hiding_state = read_hiding_state(dialog.encoded_record, RECORD_HEADER_BYTES)
+    if hiding_state is None:
         return None
-    return TopologyHidingState(known.flags, known.call_id_prefix, known.own_routes)
+    return TopologyHidingState(
+        hiding_state.flags, hiding_state.call_id_prefix, hiding_state.own_routes
+    )
 
 
 def _route_set_to_callee(request: Message, source: Address) -> bytes:

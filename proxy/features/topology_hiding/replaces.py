@@ -32,7 +32,7 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
                 dialog: Dialog | None = worker.dialog_tracker.get_dialog(key)
                 if dialog is None or dialog.did != did:
                     continue
-                legs = [find_leg_offset(dialog.encoded_record, other) for other in tags]
+                legs = [find_leg_offset(dialog.encoded_record, leg_tag) for leg_tag in tags]
                 dialog.callee_leg_offset = max(legs)
                 if dialog.callee_leg_offset >= 0:
                     return dialog
@@ -47,12 +47,12 @@ def dialog_ref_changes(
     """
     changes: dict[int, bytes | None] = {}
     for index in _dialog_ref_lines(request):
-        written = request.value(index)
-        shown = external_dialog_ref(
-            signer, hiding_state, to_callee, internal_dialog_ref(signer, written)
+        received = request.value(index)
+        external_value = external_dialog_ref(
+            signer, hiding_state, to_callee, internal_dialog_ref(signer, received)
         )
-        if shown != written:
-            changes[index] = shown
+        if external_value != received:
+            changes[index] = external_value
     return changes
 
 
@@ -65,17 +65,23 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
     if worker.dialog_tracker is None:
         return None
     index = request.first_header_index(REPLACES)
-    written = request.value(index)
-    shown = internal_value = internal_dialog_ref(worker.signer, written)
-    call_id, own, other = split_replaces_value(internal_value)
-    for caller, callee in ((other, own), (own, other)):
+    received = request.value(index)
+    external_value = internal_value = internal_dialog_ref(worker.signer, received)
+    call_id, to_tag, from_tag = split_replaces_value(internal_value)
+    for caller, callee in ((from_tag, to_tag), (to_tag, from_tag)):
         dialog = worker.dialog_tracker.get_dialog(dialog_key(call_id, caller))
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(callee)
         hiding_state = None if record is None or leg is None else hiding_state_of_leg(record, leg)
         if hiding_state is not None:
-            shown = external_dialog_ref(worker.signer, hiding_state, callee == own, internal_value)
-    return None if shown == written else parse(rewrite_message(request, {index: shown}))
+            external_value = external_dialog_ref(
+                worker.signer, hiding_state, callee == to_tag, internal_value
+            )
+    return (
+        None
+        if external_value == received
+        else parse(rewrite_message(request, {index: external_value}))
+    )
 
 
 def _dialog_ref_lines(request: Message) -> list[int]:

@@ -26,7 +26,7 @@ cdef bytes TO_CALLEE, TO_CALLER
 cdef int CALLER_CONTACT_INDEX, LEG_CONTACT_INDEX, REPLACES, ROUTE
 
 @cython.locals(party=DecodedB2buaTag, request_uri=bytes, uri=Uri, tag_flag=bytes, restored=Message,
-               from_callee=bint, signer=Signer, side=bytes, did=bytes, found=tuple)
+               from_callee=bint, signer=Signer, direction=bytes, did=bytes, match=tuple)
 cpdef tuple unhide_request(WorkerContext worker, Message request)
 cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hiding_state) except -1
 cdef Message _with_internal_ids(Signer signer, Message request, bytes translation)
@@ -39,5 +39,5 @@ cdef tuple _hiding_state_from_contact(WorkerContext worker, Uri uri)
                leg=Py_ssize_t,
                contact=bytes)
 cdef tuple _hiding_state_from_dialog(WorkerContext worker, Message request, bytes did, bytes party)
-@cython.locals(ours=bytes, behind=bytes)
+@cython.locals(own_routes=bytes, hidden_routes=bytes)
 cdef bytes _route_without_hiding(TopologyHidingState hiding_state, bytes party)

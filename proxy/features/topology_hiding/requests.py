@@ -77,26 +77,26 @@ def unhide_request(
         is_new = not request.to_tag and request.has(REPLACES)
         return _unhide_replaces(worker, request) if is_new else None
     uri, tag_flag = parse_uri(move_user_part_to_parameters(request_uri)), b""
-    side, did = uri.param(b"th"), uri.param(b"did")
-    if side is None and party is not None:
-        side, did, tag_flag = party.party, party.did, FLAG_TRANSLATE_TAGS
-    if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
+    direction, did = uri.param(b"th"), uri.param(b"did")
+    if direction is None and party is not None:
+        direction, did, tag_flag = party.party, party.did, FLAG_TRANSLATE_TAGS
+    if direction not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
         return None
-    from_callee = side == TO_CALLER
-    found = _hiding_state_from_contact(worker, uri)
-    if found is not None:
+    from_callee = direction == TO_CALLER
+    match = _hiding_state_from_contact(worker, uri)
+    if match is not None:
         restored = _with_internal_ids(
-            signer, request, encode_dialog_id_translation(found[1], from_callee)
+            signer, request, encode_dialog_id_translation(match[1], from_callee)
         )
-        return _restore_target_and_route(signer, restored, side, found[0], found[1])
+        return _restore_target_and_route(signer, restored, direction, match[0], match[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
     for translation in (
         (tag_flag + FLAG_TRANSLATE_CALL_ID, tag_flag) if from_callee else (tag_flag,)
     ):
         restored = _with_internal_ids(signer, request, translation)
-        found = _hiding_state_from_dialog(worker, restored, did, side)
-        if found is not None and (not tag_flag or _is_b2bua_contact(uri, found[1])):
-            return _restore_target_and_route(signer, restored, side, found[0], found[1])
+        match = _hiding_state_from_dialog(worker, restored, did, direction)
+        if match is not None and (not tag_flag or _is_b2bua_contact(uri, match[1])):
+            return _restore_target_and_route(signer, restored, direction, match[0], match[1])
     return _unhide_replaces(worker, request) if tag_flag and not request.to_tag else None
 
 
@@ -215,9 +215,9 @@ def _route_without_hiding(hiding_state: TopologyHidingState, party: bytes) -> by
     """Return the Route value that a request to `party` would have without topology hiding."""
     if not hiding_state.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")
-    ours, behind = hiding_state.own_routes, hiding_state.routes_to_caller
+    own_routes, hidden_routes = hiding_state.own_routes, hiding_state.routes_to_caller
     if party == TO_CALLEE:
-        behind = hiding_state.routes_to_callee
-        if contains_text(ours, b","):
-            ours = b", ".join(reversed(split_commas(ours)))
-    return ours + b", " + behind if behind else ours
+        hidden_routes = hiding_state.routes_to_callee
+        if contains_text(own_routes, b","):
+            own_routes = b", ".join(reversed(split_commas(own_routes)))
+    return own_routes + b", " + hidden_routes if hidden_routes else own_routes

@@ -25,23 +25,25 @@ from proxy.sip.message cimport Message, parse
 cdef int CONTACT, RECORD_ROUTE, VIA
 cdef bytes VIA_TOKEN_KIND_INITIAL, TO_CALLEE, TO_CALLER
 
-@cython.locals(hiding_state=TopologyHidingState, top=int, changes=dict, lines=bytes)
+@cython.locals(hiding_state=TopologyHidingState, top_via_index=int, changes=dict, lines=bytes)
 cpdef Message unhide_response(WorkerContext worker, Message response, ViaToken token=*)
 @cython.locals(kind=bytes, hiding_state=TopologyHidingState, message=Message, first_route=int,
                changes=dict, lines=bytes, party=bytes, has_timers=bint)
 cpdef bytes hide_response(
     WorkerContext worker, Message response, bytes datagram, Dialog dialog=*, ViaToken token=*
 )
-@cython.locals(top=int, head=int, rest_at=int, rest=int)
+@cython.locals(top_via_index=int, head=int, rest_at=int, rest=int)
 cdef bint _is_response_minus_top_via(bytes datagram, Message response) except -1
 @cython.locals(token=ViaToken)
 cpdef apply_stateless_refresh(WorkerContext worker, Message response)
-@cython.locals(below=Via)
+@cython.locals(next_via=Via)
 cpdef Dialog _find_response_dialog(
     WorkerContext worker, Message response, TopologyHidingState hiding_state, bint is_new
 )
-@cython.locals(start=Py_ssize_t, end=Py_ssize_t, above=list, ours=bytes, to_callee=bytes)
+@cython.locals(
+    start=Py_ssize_t, end=Py_ssize_t, callee_routes=list, own_routes=bytes, to_callee=bytes
+)
 cdef TopologyHidingState _with_callee_routes(TopologyHidingState hiding_state, list routes)
-@cython.locals(masked=bytes, call_id=bytes)
+@cython.locals(external_id=bytes, call_id=bytes)
 cdef _store_hiding_state(Signer signer, Message response, TopologyHidingState hiding_state,
     Dialog dialog)

@@ -60,13 +60,15 @@ def unhide_response(
         token = read_via_token(worker.signer, response)
     if token is None:
         return response
-    hiding_state, top = token.hiding_state, response.first_header_index(VIA)
+    hiding_state, top_via_index = token.hiding_state, response.first_header_index(VIA)
     changes = internal_dialog_id_changes(worker.signer, response, token.id_translation)
-    changes[top] = response.value(top) + b"\r\nVia: " + token.hidden_via_values
+    changes[top_via_index] = response.value(top_via_index) + b"\r\nVia: " + token.hidden_via_values
     lines = b""
     if token.kind == VIA_TOKEN_KIND_INITIAL and hiding_state.own_routes and response.status < 300:
-        behind = b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
-        lines = b"Record-Route: " + hiding_state.own_routes + behind + b"\r\n"
+        caller_routes = (
+            b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
+        )
+        lines = b"Record-Route: " + hiding_state.own_routes + caller_routes + b"\r\n"
     return parse(rewrite_message(response, changes, lines))
 
 
@@ -122,8 +124,11 @@ def hide_response(
 
 def _is_response_minus_top_via(datagram: bytes, response: Message) -> bool:
     """Return True if `datagram` is exactly `response` without its first Via line."""
-    top = response.first_header_index(VIA)
-    head, rest_at = response.name_start[top] - response.start, response.name_start[top + 1]
+    top_via_index = response.first_header_index(VIA)
+    head, rest_at = (
+        response.name_start[top_via_index] - response.start,
+        response.name_start[top_via_index + 1],
+    )
     rest = response.body_end - rest_at
     return (
         len(datagram) == head + rest
@@ -139,18 +144,18 @@ def _find_response_dialog(
     if worker.dialog_tracker is None:
         return None
     if is_new:
-        below = parse_via(response.values(VIA)[1])
-        found: Dialog | None = worker.dialog_tracker.match_invite(
-            response, below.branch, hiding_state.dialog_id()
+        next_via = parse_via(response.values(VIA)[1])
+        match: Dialog | None = worker.dialog_tracker.match_invite(
+            response, next_via.branch, hiding_state.dialog_id()
         )
     else:
-        found = worker.dialog_tracker.match_dialog(response, hiding_state.dialog_id())
-        if found is None:  # the request may come from a bridged leg without hiding
+        match = worker.dialog_tracker.match_dialog(response, hiding_state.dialog_id())
+        if match is None:  # the request may come from a bridged leg without hiding
             dialog = worker.dialog_tracker.match_dialog(response)
-            found = (
+            match = (
                 dialog if dialog is not None and has_bridge_state(dialog.encoded_record) else None
             )
-    return found
+    return match
 
 
 def apply_stateless_refresh(worker: WorkerContext, response: Message) -> None:
@@ -184,13 +189,13 @@ def _with_callee_routes(
         )
     end = len(routes) - len(split_commas(hiding_state.routes_to_caller))
     start = end - len(split_commas(hiding_state.own_routes))
-    above = routes[:start]
-    above.reverse()
-    ours, to_callee = b", ".join(routes[start:end]), b", ".join(above)
+    callee_routes = routes[:start]
+    callee_routes.reverse()
+    own_routes, to_callee = b", ".join(routes[start:end]), b", ".join(callee_routes)
     return TopologyHidingState(
         hiding_state.flags,
         hiding_state.call_id_prefix,
-        ours,
+        own_routes,
         hiding_state.routes_to_caller,
         to_callee,
     )
@@ -202,10 +207,10 @@ def _store_hiding_state(
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
     if record_has_own_routes(dialog.encoded_record, response.to_tag, hiding_state):
         return
-    masked = external_call_id(
+    external_id = external_call_id(
         signer, hiding_state.call_id_prefix, response.call_id, response.from_tag
     )
-    call_id = b"" if masked == response.call_id else masked
+    call_id = b"" if external_id == response.call_id else external_id
     dialog.update_extensions(
         partial(hiding_state_extension_fields, response.to_tag, hiding_state, call_id)
     )

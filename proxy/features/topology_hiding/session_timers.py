@@ -60,8 +60,8 @@ def parse_session_timer(message: Message, local_refresher: bytes) -> SessionTime
     supports_timers = not message.is_request or TIMER_OPTION_TAG in options
     refresh_method = b"UPDATE" if b"UPDATE" in message.values(ALLOW) else b"INVITE"
     # a shorter request gets 422; a response cannot be rejected
-    least = 0 if message.is_request else MIN_SESSION_EXPIRES_S
-    interval = max(parse_expires(seconds.strip()), least)
+    min_interval_s = 0 if message.is_request else MIN_SESSION_EXPIRES_S
+    interval = max(parse_expires(seconds.strip()), min_interval_s)
     return SessionTimer(
         interval, 0, refresh_method if refresher == local_refresher or not supports_timers else b""
     )
@@ -138,8 +138,8 @@ def reply_to_session_refresh(relay: Relay, dialog: Dialog) -> None:
     `RequestRejected`.
     """
     request, timer = relay.message, parse_session_timer(relay.message, b"uas")
-    names_somebody = request.has(P_ASSERTED_IDENTITY) or request.has(REMOTE_PARTY_ID)
-    if timer is None or request.body or names_somebody:
+    has_identity = request.has(P_ASSERTED_IDENTITY) or request.has(REMOTE_PARTY_ID)
+    if timer is None or request.body or has_identity:
         return
     check_session_interval(request)
     contact = remote_target(request)
@@ -160,24 +160,26 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
 
 
 def session_timer_2xx_changes(
-    worker: Any, dialog: Dialog | None, response: Message, requested_timer: bytes, by_caller: bool
+    worker: Any, dialog: Dialog | None, response: Message, requested_timer: bytes, from_caller: bool
 ) -> tuple[HeaderLineChanges, bytes]:
     """Store the session timers of both legs from a 2xx, and adapt its timer headers for forwarding.
 
     Return the header changes and the new header lines. `requested_timer` is the timer that the
     request's sender asked for, as carried in this server's Via.
     """
-    session_timer, answering = (
+    session_timer, responder_timer = (
         decode_session_timer(requested_timer) if requested_timer else None,
         parse_session_timer(response, b"uac"),
     )
     bridge = None if dialog is None else read_bridge(dialog.encoded_record)
     if dialog is not None and bridge is None:
-        store_session_timers(worker, dialog, {by_caller: session_timer, not by_caller: answering})
+        store_session_timers(
+            worker, dialog, {from_caller: session_timer, not from_caller: responder_timer}
+        )
     elif dialog is not None and bridge is not None:
-        has_asked = bool(bridge.has_caller_left) != dialog.from_caller
+        is_requester = bool(bridge.has_caller_left) != dialog.from_caller
         sender_timer, receiver_timer = (
-            (session_timer, answering) if has_asked else (answering, session_timer)
+            (session_timer, responder_timer) if is_requester else (responder_timer, session_timer)
         )
         _store_bridged_leg_session_timer(worker, dialog, sender_timer)
         _store_bridged_leg_session_timer(
@@ -197,11 +199,11 @@ def on_generated_refresh_2xx(
         parse_session_timer(response, b"uac"),
     )
     if timer is not None:
-        ours = (
+        new_timer = (
             timer if session_timer is None else timer._replace(interval_s=session_timer.interval_s)
         )
         store_session_timers(
-            worker, dialog, {to_caller: ours if timer.refresh_method else session_timer}
+            worker, dialog, {to_caller: new_timer if timer.refresh_method else session_timer}
         )
 
 

@@ -15,5 +15,5 @@ cdef class ViaToken:
     cdef TopologyHidingState hiding_state
 
 
-@cython.locals(offset="int *", text=bytes, texts=list, first=bytes, token=ViaToken)
+@cython.locals(offset="int *", text=bytes, texts=list, first_field=bytes, token=ViaToken)
 cpdef ViaToken read_via_token(Signer signer, Message response)

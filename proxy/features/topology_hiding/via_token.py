@@ -45,8 +45,8 @@ def read_via_token(signer: Signer, response: Message) -> ViaToken | None:
     if len(texts) != VIA_TOKEN_FIELD_COUNT:
         return None
     token = ViaToken.__new__(ViaToken)
-    first = texts[0]
-    token.kind, token.id_translation = first[:1], first[1:]
+    first_field = texts[0]
+    token.kind, token.id_translation = first_field[:1], first_field[1:]
     token.hidden_via_values, token.sender_remote_target, token.session_timer = (
         texts[1],
         texts[2],

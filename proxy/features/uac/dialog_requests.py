@@ -139,8 +139,10 @@ class InDialogSender:
                 return
             confirm_without_ack(record)
         reason = due_end_reason(record, self.worker.wall, self.timer_settings)
-        is_silence = reason in NO_RESPONSE_END_REASONS and not record.flags & at.FLAG_END_REQUESTED
-        if is_silence and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
+        is_unresponsive = (
+            reason in NO_RESPONSE_END_REASONS and not record.flags & at.FLAG_END_REQUESTED
+        )
+        if is_unresponsive and self.tracker.store.peer_replication_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if reason or (record.bridge_state and self._has_bridged_call_ended(dialog)):
             self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
@@ -243,10 +245,10 @@ class InDialogSender:
         for leg in record.callees:
             for bit, to_caller in PENDING_BYE_FLAGS:
                 if leg.flags & bit:
-                    number = leg.caller_generated_cseq if to_caller else leg.generated_cseq
+                    cseq = leg.caller_generated_cseq if to_caller else leg.generated_cseq
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
                     self.send_in_dialog_request(
-                        record, leg, to_caller, "BYE", number, report, RequestContent(headers)
+                        record, leg, to_caller, "BYE", cseq, report, RequestContent(headers)
                     )
 
     def _on_bye_result(self, key: bytes, tag: bytes, pending_bye_flag: int, status: int) -> None:
@@ -273,31 +275,31 @@ class InDialogSender:
 
     def _send_due_pings(self, dialog: Dialog, pings: list[DialogKeepalivePing]) -> None:
         """Send the due keepalive pings and schedule the next ones."""
-        taken: list[tuple[DialogKeepalivePing, bytes, int]] = []
+        allocated: list[tuple[DialogKeepalivePing, bytes, int]] = []
 
-        def take(record: DialogRecord) -> bool:
-            taken.clear()
+        def allocate(record: DialogRecord) -> bool:
+            allocated.clear()
             if record.owner_node != self.tracker.store.rules.node:
                 confirm_without_ack(record)
             for ping in pings:
                 for leg in record.callees:
                     if leg.state == DialogState.CONFIRMED and (
-                        number := allocate_cseq(leg, ping.to_caller)
+                        cseq := allocate_cseq(leg, ping.to_caller)
                     ):
-                        taken.append((ping, leg.tag, number))
+                        allocated.append((ping, leg.tag, cseq))
                 if ping.method != "OPTIONS":
                     record_session_refresh(record, ping.to_caller, self.worker.wall)
             record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
             return True
 
-        if not dialog.edit_record(take):
+        if not dialog.edit_record(allocate):
             return
         record = dialog.record()
-        since = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
-        for ping, tag, number in taken:
+        tag_epoch = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
+        for ping, tag, cseq in allocated:
             leg = record.find_callee(tag)
             if leg is not None:
-                self._send_ping(record, leg, ping, number, since)
+                self._send_ping(record, leg, ping, cseq, tag_epoch)
 
     def _refresh_session_in_transfer(
         self, dialog: Dialog, pings: list[DialogKeepalivePing]
@@ -312,24 +314,24 @@ class InDialogSender:
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is None or not pings:
             return
-        dialog_pings, asker = (
+        dialog_pings, transferor_is_caller = (
             [DialogKeepalivePing(not transfer_state.transferor_is_caller, "UPDATE")],
             bool(transfer_state.transferor_is_caller),
         )
-        timer = active_session_timers(dialog.record()).get(asker)
+        timer = active_session_timers(dialog.record()).get(transferor_is_caller)
         if (
             timer is not None
             and transfer_state.has_both_parties
             and timer.deadline <= self.worker.wall
         ):
-            dialog_pings.append(DialogKeepalivePing(asker, "UPDATE"))
+            dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "UPDATE"))
             if (
                 transfer_state.step == STEP_CALLING_TARGET
                 and not self.bridge_manager.get_or_create_transfer(
                     dialog.key
                 ).is_hold_reinvite_pending
             ):
-                dialog_pings.append(DialogKeepalivePing(asker, "INVITE"))
+                dialog_pings.append(DialogKeepalivePing(transferor_is_caller, "INVITE"))
         if due := [ping for ping in pings if ping in dialog_pings]:
             self._send_due_pings(dialog, due)
 
@@ -381,13 +383,13 @@ class InDialogSender:
         """
         dialog = self._load_owned_dialog(key) if status in GLARE_STATUSES else None
 
-        def again(record: DialogRecord) -> bool:
-            is_noted = record_session_refresh(record, to_caller, self.worker.wall, GLARE_RETRY_S)
+        def schedule_retry(record: DialogRecord) -> bool:
+            is_recorded = record_session_refresh(record, to_caller, self.worker.wall, GLARE_RETRY_S)
             record.next_check_at = next_check_time(record, self.worker.wall, self.timer_settings)
-            return is_noted
+            return is_recorded
 
         if dialog is not None and dialog.is_live:
-            dialog.edit_record(again)
+            dialog.edit_record(schedule_retry)
         on_status(status)
 
     def _on_ping_result(
@@ -457,24 +459,22 @@ class InDialogSender:
             return
         if is_departed_party_caller(dialog.record()) is to_caller:
             to_caller = not to_caller
-        pending_byes: list[tuple[bytes, int]] = []
+        allocated: list[tuple[bytes, int]] = []
 
-        def take(record: DialogRecord) -> bool:
+        def allocate(record: DialogRecord) -> bool:
             confirmed_legs = [leg for leg in record.callees if leg.is_confirmed]
-            pending_byes[:] = [
-                (leg.tag, allocate_cseq(leg, to_caller)) for leg in confirmed_legs[:1]
-            ]
-            return bool(pending_byes)
+            allocated[:] = [(leg.tag, allocate_cseq(leg, to_caller)) for leg in confirmed_legs[:1]]
+            return bool(allocated)
 
-        if not dialog.edit_record(take):
+        if not dialog.edit_record(allocate):
             return
-        record, (tag, number) = dialog.record(), pending_byes[0]
+        record, (tag, cseq) = dialog.record(), allocated[0]
         leg = record.find_callee(tag)
-        if leg is not None and number:
-            since = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
-            report = partial(self._on_probe_result, key, to_caller, since)
+        if leg is not None and cseq:
+            tag_epoch = self.tracker.store.sharing_tag_epoch(dialog.encoded_record)
+            report = partial(self._on_probe_result, key, to_caller, tag_epoch)
             self.send_in_dialog_request(
-                record, leg, to_caller, "OPTIONS", number, report, RequestContent()
+                record, leg, to_caller, "OPTIONS", cseq, report, RequestContent()
             )
 
     def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
@@ -521,9 +521,9 @@ class InDialogSender:
         authorized = self._with_credentials(content, digest_client, method, routing.request_uri)
 
         def build(built_method: str, via: bytes, local_hostport: bytes) -> bytes:
-            filled = authorized if built_method == method else RequestContent()
+            request_content = authorized if built_method == method else RequestContent()
             datagram = build_in_dialog_request(
-                record, leg, to_caller, built_method, cseq, routing, via, filled
+                record, leg, to_caller, built_method, cseq, routing, via, request_content
             )
             return externalize_request(self.worker.signer, record, leg, to_caller, datagram)
 
@@ -626,14 +626,14 @@ class InDialogSender:
                 "gateway refuses our login", gateway=gateway.name, status=response.status
             )
             return False
-        taken: list[int] = []
+        allocated_cseq: list[int] = []
 
-        def take(record: DialogRecord) -> bool:
+        def allocate(record: DialogRecord) -> bool:
             leg = record.find_callee(tag)
-            taken[:] = [0 if leg is None else allocate_cseq(leg, to_caller)]
-            return taken[0] > 0
+            allocated_cseq[:] = [0 if leg is None else allocate_cseq(leg, to_caller)]
+            return allocated_cseq[0] > 0
 
-        if not dialog.edit_record(take):
+        if not dialog.edit_record(allocate):
             return False
         record = dialog.record()
         leg = record.find_callee(tag)
@@ -643,7 +643,7 @@ class InDialogSender:
                 leg,
                 to_caller,
                 method,
-                taken[0],
+                allocated_cseq[0],
                 on_status,
                 content,
                 digest_client,
@@ -662,9 +662,9 @@ class OneShotCallback(TimerOwner):
 
     def on_final_status(self, status: int) -> None:
         """Run the callback because the request has completed, unless it has already run."""
-        then, self.callback = self.callback, None
-        if then is not None:
-            then()
+        callback, self.callback = self.callback, None
+        if callback is not None:
+            callback()
 
     def on_timer(self, timer: int, now: float) -> None:
         """Run the callback because the timer expired."""
@@ -680,8 +680,8 @@ class InDialogRequest(ClientRequest):
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Handle a response; after a challenge, a request with credentials replaces this one."""
-        is_asked = response.status in AUTH_HEADERS_BY_STATUS and not self.is_finished
-        if is_asked and self.on_challenge(response, client):
+        is_challenge = response.status in AUTH_HEADERS_BY_STATUS and not self.is_finished
+        if is_challenge and self.on_challenge(response, client):
             self.is_finished = True
         is_final = response.status >= 200 and (response.status < 300 or not self.is_finished)
         response_handler = self.on_response if is_final else None
@@ -690,10 +690,12 @@ class InDialogRequest(ClientRequest):
         super().on_response_received(client, response, now)
 
     def _restore_internal_ids(self, response: Message) -> Message:
-        answer = internalize_response(self.worker.signer, response)
-        shift = self.internal_cseq - answer.cseq
+        internal = internalize_response(self.worker.signer, response)
+        shift = self.internal_cseq - internal.cseq
         return (
-            parse(rewrite_message(answer, cseq_shift_changes(answer, shift))) if shift else answer
+            parse(rewrite_message(internal, cseq_shift_changes(internal, shift)))
+            if shift
+            else internal
         )
 
 
@@ -714,10 +716,10 @@ def current_routing_to_party(
     """Return the Request-URI, Route and next hop for an in-dialog request to one party, using its
     current connection. Raise BadMessage if its remote target is unknown.
     """
-    side = record.caller if to_caller else leg
+    party = record.caller if to_caller else leg
     aor = record.from_uri if to_caller else record.to_uri
-    side.real_address = current_party_address(worker, aor, side.contact, side.real_address)
-    return routing_to_party(side)
+    party.real_address = current_party_address(worker, aor, party.contact, party.real_address)
+    return routing_to_party(party)
 
 
 def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerRequest]:
@@ -746,7 +748,7 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
     """
     if record.state == DialogState.DELETED:
         return False
-    planned = False
+    is_marked = False
     for leg in record.callees:
         if not leg.is_confirmed:
             continue
@@ -755,13 +757,13 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
                 continue
             if allocate_cseq(leg, to_caller):
                 leg.flags |= bit
-                planned = True
+                is_marked = True
     if not record.flags & at.FLAG_END_REQUESTED:
         record.flags |= at.FLAG_END_REQUESTED
         record.end_reason = reason
         record.next_check_at = now
-        planned = True
-    return planned
+        is_marked = True
+    return is_marked
 
 
 def clear_pending_bye(
@@ -779,8 +781,10 @@ def clear_pending_bye(
     leg.flags &= ~pending_bye_flag
     if status == STATUS_OK:
         # The call has lasted until this BYE, unless a ping had found a party gone before.
-        is_exact = record.end_reason not in PING_END_REASONS.values()
-        record.flags &= ~(at.UNCONFIRMED_END_FLAGS if is_exact else at.FLAG_ENDED_DURING_OUTAGE)
+        is_end_time_exact = record.end_reason not in PING_END_REASONS.values()
+        record.flags &= ~(
+            at.UNCONFIRMED_END_FLAGS if is_end_time_exact else at.FLAG_ENDED_DURING_OUTAGE
+        )
     if not any(
         callee.flags & (at.FLAG_BYE_TO_CALLEE_PENDING | at.FLAG_BYE_TO_CALLER_PENDING)
         for callee in record.callees
