@@ -323,11 +323,9 @@ class AntiEntropy:
         """
         snapshot = self.incoming_snapshot
         if snapshot is not None and snapshot.is_ack_pending:
-            has_gap, snapshot.is_ack_pending, snapshot.has_missing_frames = (
-                snapshot.has_missing_frames,
-                False,
-                False,
-            )
+            has_gap = snapshot.has_missing_frames
+            snapshot.is_ack_pending = False
+            snapshot.has_missing_frames = False
             self._send_snapshot_ack(
                 self.link_by_peer[snapshot.source_node],
                 snapshot.request_id,

@@ -80,10 +80,8 @@ class PeerQuotaState:
 
     def on_report(self, message: QuotaReportMessage) -> None:
         """Store the gateway channel usage that the peer has reported, ignoring outdated entries."""
-        self.leader_node_id, self.leader_start_epoch = (
-            message.leader_node_id,
-            message.leader_start_epoch,
-        )
+        self.leader_node_id = message.leader_node_id
+        self.leader_start_epoch = message.leader_start_epoch
         self.gateway_count = max(self.gateway_count, message.gateway_count)
         for gateway in message.gateway_reports:
             previous = self.report_by_gateway.get(gateway.gateway_name)

@@ -346,10 +346,8 @@ class Replication:
         """
         hello = Hello.decode(frame.body)
         link.hello_wait_started_at = now
-        link.supports_opensips_dialog_ids, link.supports_gateway_quotas = (
-            hello.supports_opensips_dialog_ids,
-            hello.supports_gateway_quotas,
-        )
+        link.supports_opensips_dialog_ids = hello.supports_opensips_dialog_ids
+        link.supports_gateway_quotas = hello.supports_gateway_quotas
         link.supported_optional_tables = hello.optional_tables
         self.negotiate_optional_tables(now)
         link.replication_stall_reason = self._incompatibility_reason(hello)

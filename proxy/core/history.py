@@ -27,10 +27,8 @@ def add_rejection_event(request: ServerRequest, cdr_fields: CdrFields, status: i
         return
     message = request.message
     is_call = request.method == "INVITE"
-    account, party_uri = (
-        request.relay_state.authenticated_caller,
-        message.from_uri if is_call else message.to_uri,
-    )
+    account = request.relay_state.authenticated_caller
+    party_uri = message.from_uri if is_call else message.to_uri
     is_anonymous = is_call and account and is_anonymous_uri(parse_uri(party_uri))
     log.add_to_history(
         HistoryEvent(

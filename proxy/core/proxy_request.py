@@ -126,11 +126,9 @@ class ProxyRequest(ServerRequest):
             return domain is not None and domain == self.forwarded_by.domain
         if domain is None:
             return False
-        data, start, end = (
-            self.message.data,
-            self.message.from_offsets[2],
-            self.message.from_offsets[3],
-        )
+        data = self.message.data
+        start = self.message.from_offsets[2]
+        end = self.message.from_offsets[3]
         is_same_host = slice_bytes(data, end - len(host) - 1, end) == b"@" + host
         # With another scheme the host is not a local domain, and would not be authenticated.
         if (

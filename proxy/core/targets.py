@@ -170,10 +170,8 @@ def _target_from_replaces(
             real_address = read_leg_string(dialog.encoded_record, leg, LEG_REAL_ADDRESS_INDEX)
             aor = read_dialog_string(dialog.encoded_record, TO_URI_INDEX)
         else:
-            contact, real_address = (
-                read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX),
-                read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX),
-            )
+            contact = read_dialog_string(dialog.encoded_record, CALLER_CONTACT_INDEX)
+            real_address = read_dialog_string(dialog.encoded_record, CALLER_REAL_ADDRESS_INDEX)
             aor = read_dialog_string(dialog.encoded_record, FROM_URI_INDEX)
         if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)

@@ -387,11 +387,9 @@ def record_party_left(
         transfer_dialog_key=transfer_call_key,
     )
     if partner is not None:
-        bridge.bridged_dialog_key, bridge.bridged_dialog_id, bridge.bridged_callee_tag = (
-            partner.dialog_key,
-            partner.dialog_id,
-            partner.callee_tag,
-        )
+        bridge.bridged_dialog_key = partner.dialog_key
+        bridge.bridged_dialog_id = partner.dialog_id
+        bridge.bridged_callee_tag = partner.callee_tag
         bridge.has_bridged_caller_left = int(partner.is_caller)
     record.bridge_state = bridge.encode()
     update_bridge_flag(record)
@@ -442,11 +440,9 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     """Return the highest CSeq sent to one party, whether forwarded or locally generated."""
     last_cseq, generated, shift_base = leg.caller_cseq, leg.generated_cseq, leg.cseq_shift_base
     if to_caller:
-        last_cseq, generated, shift_base = (
-            leg.cseq,
-            leg.caller_generated_cseq,
-            leg.caller_cseq_shift_base,
-        )
+        last_cseq = leg.cseq
+        generated = leg.caller_generated_cseq
+        shift_base = leg.caller_cseq_shift_base
     return generated + max(last_cseq - shift_base, 0) if generated else last_cseq
 
 

@@ -122,10 +122,8 @@ def _add_party_fields(key: bytes, payload: bytes, leg_offset: int) -> int:
     _add_json_string(b',"caller":', read_dialog_string(payload, FROM_URI_INDEX))
     _add_json_string(b',"callee":', read_dialog_string(payload, TO_URI_INDEX))
     account, forwarder = read_caller_account(payload), read_extension(payload, b"forwarded_by")
-    source, bridge = (
-        read_dialog_string(payload, SOURCE_ADDRESS_INDEX),
-        read_extension(payload, b"joined"),
-    )
+    source = read_dialog_string(payload, SOURCE_ADDRESS_INDEX)
+    bridge = read_extension(payload, b"joined")
     _add_json_string(b',"account":', account)
     _add_json_string(b',"forwarded_by":', forwarder)
     _add_json_string(b',"transferred_by":', read_extension(payload, b"transferred_by"))
@@ -151,10 +149,8 @@ def _add_time_fields(payload: bytes) -> int:
     _add_seconds(b',"start":', get_u64(p, CREATED_MS_OFFSET))
     _add_time_or_null(b',"answer":', answered_ms)
     _add_seconds(b',"end":', get_u64(p, ENDED_MS_OFFSET))
-    start, end = (
-        read_time_without_clock_step(payload, CREATED_MS_OFFSET, CLOCK_STEP_AT_START_FIELD),
-        read_time_without_clock_step(payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD),
-    )
+    start = read_time_without_clock_step(payload, CREATED_MS_OFFSET, CLOCK_STEP_AT_START_FIELD)
+    end = read_time_without_clock_step(payload, ENDED_MS_OFFSET, CLOCK_STEP_AT_END_FIELD)
     answer_time_ms = (
         read_time_without_clock_step(payload, ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD)
         if answered_ms

@@ -637,11 +637,11 @@ class Dialog:
         old_record = self.encoded_record
         for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):
             if get_u64(draft, offset) != get_u64(old_record, offset):
-                payload, name = (
-                    immutable_copy(draft),
+                payload = immutable_copy(draft)
+                name = (
                     CLOCK_STEP_AT_END_FIELD
                     if offset == ENDED_MS_OFFSET
-                    else CLOCK_STEP_AT_ANSWER_FIELD,
+                    else CLOCK_STEP_AT_ANSWER_FIELD
                 )
                 if read_extension(payload, name) == read_extension(old_record, name):
                     step = encode_clock_step(self.store.clock_step_ms())

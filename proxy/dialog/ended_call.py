@@ -47,10 +47,8 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
     caller is listed under its authenticated account.
     """
     p, key_bytes = payload, key
-    is_answered, is_anonymous = (
-        get_u64(p, ANSWERED_MS_OFFSET) > 0,
-        get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS,
-    )
+    is_answered = get_u64(p, ANSWERED_MS_OFFSET) > 0
+    is_anonymous = get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS
     account = read_extension(payload, b"account")
     texts = (
         account if is_anonymous else user_at_host(read_dialog_string(payload, FROM_URI_INDEX)),

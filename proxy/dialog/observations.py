@@ -388,10 +388,8 @@ def _record_after_ack_or_bye(
     """Return the dialog record `payload` updated for an ACK or BYE that is applied late; None if
     nothing changes.
     """
-    is_ack, has_ended = (
-        unmatched.dialog_event == DialogEvent.ACK,
-        payload[at.STATE_OFFSET] == DialogState.DELETED,
-    )
+    is_ack = unmatched.dialog_event == DialogEvent.ACK
+    has_ended = payload[at.STATE_OFFSET] == DialogState.DELETED
     leg = find_leg_offset(payload, unmatched.callee_tag)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED_MS_OFFSET) > 0
     if (

@@ -431,10 +431,8 @@ def _copy_higher_cseqs(
             leg_offset + last,
             max(get_u32(draft, leg_offset + last), get_u32(loser, loser_leg_offset + last)),
         )
-        local, remote = (
-            get_u32(draft, leg_offset + generated),
-            get_u32(loser, loser_leg_offset + generated),
-        )
+        local = get_u32(draft, leg_offset + generated)
+        remote = get_u32(loser, loser_leg_offset + generated)
         shifts = (
             local - get_u32(draft, leg_offset + base),
             remote - get_u32(loser, loser_leg_offset + base),
@@ -561,10 +559,8 @@ def _derive_state_from_legs(draft: bytearray) -> int:
     if max_state:
         draft[STATE_OFFSET] = max_state
         return 0
-    ended_ms, reason = (
-        get_u64(p, last_leg + LEG_ENDED_MS_OFFSET),
-        get_u16(p, last_leg + LEG_END_REASON_OFFSET),
-    )
+    ended_ms = get_u64(p, last_leg + LEG_ENDED_MS_OFFSET)
+    reason = get_u16(p, last_leg + LEG_END_REASON_OFFSET)
     end_all_legs(draft, reason, ended_ms)
     put_u32(draft, NEXT_CHECK_TIME_OFFSET, ended_ms // 1000 + DELETE_DELAY_AFTER_MERGE_S)
     return 0

@@ -322,10 +322,8 @@ def bring_next_check_forward(draft: bytearray, store: DialogStore) -> None:
     if flags & ~OPTIONS_PING_FLAGS:
         due_at = next_check_time(decode(b"", bytes(draft)), store.wall, intervals)
     else:
-        answered_at, interval = (
-            get_u64(p, ANSWERED_MS_OFFSET) // 1000,
-            intervals.options_ping_interval_s,
-        )
+        answered_at = get_u64(p, ANSWERED_MS_OFFSET) // 1000
+        interval = intervals.options_ping_interval_s
         due_at = answered_at + ((store.wall - answered_at) // interval + 1) * interval
         if 0 < get_u32(p, NEXT_CHECK_TIME_OFFSET) < due_at:
             return

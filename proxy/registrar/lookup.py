@@ -190,10 +190,8 @@ def read_register_source_hosts(payload: bytes, offset: int) -> bytes:
     a binding that points somewhere other than the REGISTER's source. For all other bindings the
     result is empty.
     """
-    start, end = (
-        binding_string_offset(payload, offset, BINDING_STRING_COUNT),
-        binding_strings_end_offset(payload, offset),
-    )
+    start = binding_string_offset(payload, offset, BINDING_STRING_COUNT)
+    end = binding_strings_end_offset(payload, offset)
     if (
         end - start < MIN_SOURCE_HOSTS_FIELD_BYTES
         or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0

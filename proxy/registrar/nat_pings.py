@@ -155,10 +155,8 @@ class NatPingScheduler:
     def _begin_ping_cycle(self, cycle_number: int) -> None:
         self.ping_cycle_number = cycle_number
         self.previous_missed_ping_counts, self.missed_ping_counts = self.missed_ping_counts, {}
-        self.previous_unresponsive_contacts, self.unresponsive_contacts = (
-            self.unresponsive_contacts,
-            {},
-        )
+        self.previous_unresponsive_contacts = self.unresponsive_contacts
+        self.unresponsive_contacts = {}
 
     def _queue_pings_up_to_bucket(
         self, end_bucket: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
@@ -218,10 +216,8 @@ class NatPingScheduler:
         """
         socket = read_binding_string(payload, offset, SOCKET_INDEX)
         listener = self.listeners.get(socket, -1)
-        contact, received = (
-            read_binding_string(payload, offset, CONTACT_INDEX),
-            read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX),
-        )
+        contact = read_binding_string(payload, offset, CONTACT_INDEX)
+        received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
             return
@@ -245,10 +241,8 @@ class NatPingScheduler:
 
         Return True if it was removed.
         """
-        modified, expires = (
-            get_u32(payload, offset + MODIFIED_TIME_OFFSET),
-            get_u32(payload, offset + EXPIRES_OFFSET),
-        )
+        modified = get_u32(payload, offset + MODIFIED_TIME_OFFSET)
+        expires = get_u32(payload, offset + EXPIRES_OFFSET)
         received = read_binding_string(payload, offset, RECEIVED_ADDRESS_INDEX)
         is_overdue = (
             expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION_OF_EXPIRY

@@ -232,10 +232,8 @@ def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushablePhone |
     token = extensions.get(PUSH_TOKEN_FIELD)
     if token is None:
         return None
-    cseq, modified = (
-        payload[offset + CSEQ_OFFSET :][:4],
-        payload[offset + MODIFIED_TIME_OFFSET :][:4],
-    )
+    cseq = payload[offset + CSEQ_OFFSET :][:4]
+    modified = payload[offset + MODIFIED_TIME_OFFSET :][:4]
     last_register = (
         cseq
         + modified

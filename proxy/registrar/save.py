@@ -108,12 +108,10 @@ class Registrar:
         An invalid request yields an error response, not an exception. Status 0 means that the
         record is locked and no response should be sent; the phone retransmits after half a second.
         """
-        table, rules, errors, fast_refresh = (
-            self.table,
-            self.rules,
-            self.error_counts,
-            self.fast_refresh,
-        )
+        table = self.table
+        rules = self.rules
+        errors = self.error_counts
+        fast_refresh = self.fast_refresh
         now = now_ms // 1_000
         aor = b""
         try:
@@ -218,10 +216,8 @@ class Registrar:
             contact.q,
             registration.rules.node,
         )
-        next_expiry_at, gauge_value = (
-            next_expiry(record, count),
-            location_gauge_increment(record, count),
-        )
+        next_expiry_at = next_expiry(record, count)
+        gauge_value = location_gauge_increment(record, count)
         if not self.table.commit(
             registration.aor, commit_stamp, record, next_expiry_at, gauge_value
         ):

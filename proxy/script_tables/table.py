@@ -73,11 +73,9 @@ class ScriptTable:
         write.
         """
         view = ScriptTable.__new__(ScriptTable)
-        view.records, view._key_prefix, view._context = (
-            self.records,
-            self._key_prefix,
-            self._context,
-        )
+        view.records = self.records
+        view._key_prefix = self._key_prefix
+        view._context = self._context
         view._default_ttl_s, view._before_write_hook = self._default_ttl_s, before_write
         return view
 
@@ -90,10 +88,8 @@ class ScriptTable:
 
     def get_with_expiry(self, key: StrOrBytes) -> tuple[TableValue, int] | None:
         """Return the value of `key` and its expiry in wall-clock ms, or None if absent."""
-        record, now_ms = (
-            decode_or_empty(self.records.read(self._storage_key(key))),
-            self._context.now_ms(),
-        )
+        record = decode_or_empty(self.records.read(self._storage_key(key)))
+        now_ms = self._context.now_ms()
         value = record.value(now_ms)
         return (
             None

@@ -21,10 +21,8 @@ _LOSSLESS_SINCE_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 80
 
 def no_records_lost_since_ms(table: SharedHashTable) -> int:
     """Return the wall-clock ms since which a table has lost no records; 0 if unknown."""
-    since_s, exact_ms = (
-        table.arena.u64(_LOSSLESS_SINCE_S_OFFSET),
-        table.arena.u64(_LOSSLESS_SINCE_MS_OFFSET),
-    )
+    since_s = table.arena.u64(_LOSSLESS_SINCE_S_OFFSET)
+    exact_ms = table.arena.u64(_LOSSLESS_SINCE_MS_OFFSET)
     since_ms: int = exact_ms if exact_ms // 1_000 + 1 == since_s else since_s * 1_000
     return since_ms
 

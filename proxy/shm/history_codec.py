@@ -244,10 +244,8 @@ def append_event(ring: EventRing, body: bytes, category: int) -> None:
         _bucket_of_name(p, _CALL_ID_FIELD),
     )
     if category:
-        position, head = (
-            ring.newest_in_bucket(user_bucket),
-            NEWEST_BY_CATEGORY_OFFSET + 8 * category,
-        )
+        position = ring.newest_in_bucket(user_bucket)
+        head = NEWEST_BY_CATEGORY_OFFSET + 8 * category
         previous = ring.arena.u64(head)
         if ring.has_event(previous):
             link_offset = ring.file_offset(position) + PREVIOUS_IN_CATEGORY_OFFSET

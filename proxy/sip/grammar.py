@@ -73,10 +73,8 @@ _HEADER_NAME_SLOT_BYTES = 32
 
 def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
     slots, compact, lengths = bytearray(256), bytearray(256), bytearray(64)
-    texts, case_masks = (
-        bytearray(64 * _HEADER_NAME_SLOT_BYTES),
-        bytearray(64 * _HEADER_NAME_SLOT_BYTES),
-    )
+    texts = bytearray(64 * _HEADER_NAME_SLOT_BYTES)
+    case_masks = bytearray(64 * _HEADER_NAME_SLOT_BYTES)
     for number, name in HEADER_NAMES.items():
         lower = name.lower()
         slots[(len(lower) * 2 + lower[0] * 43 + lower[-1] * 62) & 255] = number

@@ -225,10 +225,8 @@ class MessageEdits:
 
     def __init__(self) -> None:
         if not cython.compiled:
-            self.start_offsets, self.end_offsets = (
-                [0] * _MAX_EDITS_PER_MESSAGE,
-                [0] * _MAX_EDITS_PER_MESSAGE,
-            )
+            self.start_offsets = [0] * _MAX_EDITS_PER_MESSAGE
+            self.end_offsets = [0] * _MAX_EDITS_PER_MESSAGE
         self.replacements: list[bytes] = [b""] * _MAX_EDITS_PER_MESSAGE
         self.count = 0
 

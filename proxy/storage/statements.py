@@ -90,11 +90,9 @@ UPSERT_INSERT_BY_DIALECT: Final[dict[str, Callable[[Table], sqlite.Insert | post
 
 def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
-    table, column, prefix_length = (
-        version_column.table,
-        version_column.column,
-        version_column.version_prefix_length,
-    )
+    table = version_column.table
+    column = version_column.column
+    prefix_length = version_column.version_prefix_length
     (key,) = table.primary_key.columns
     names = [item.name for item in table.columns if item is not key]
     if dialect in UPSERT_INSERT_BY_DIALECT:

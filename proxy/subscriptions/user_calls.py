@@ -210,10 +210,8 @@ class UserCallIndex:
             yield UserRoleInCall(call, None)
         if not is_party_present(call, False):
             return
-        is_callee, is_up = (
-            self._aor_for_uri(call.to_uri) == aor,
-            call.state >= DialogState.CONFIRMED_NA,
-        )
+        is_callee = self._aor_for_uri(call.to_uri) == aor
+        is_up = call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
             phones = possible_phone_ids(
                 leg.contact, leg.real_address, leg.route_set, leg.destination

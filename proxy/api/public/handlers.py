@@ -59,10 +59,8 @@ class Handlers:
             for item in self._registrations_of_kind("on_in_dialog")
             for key in item.methods_or_events
         }
-        on_reply, on_branch = (
-            self._single_handler_of_kind("on_reply"),
-            self._single_handler_of_kind("on_branch"),
-        )
+        on_reply = self._single_handler_of_kind("on_reply")
+        on_branch = self._single_handler_of_kind("on_branch")
         dispatcher = Dispatcher(
             initial_handlers, in_dialog, on_reply, "accept_quality_report" in used_names
         )

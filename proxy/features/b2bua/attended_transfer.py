@@ -125,18 +125,14 @@ def request_target_offer(
                 transferor_is_caller=int(not transfer_state.target_is_caller),
                 suppress_notify=1,
             )
-            previous_state.target_call_key, previous_state.connected_identity_header = (
-                key,
-                connected_line,
-            )
+            previous_state.target_call_key = key
+            previous_state.connected_identity_header = connected_line
         if (
             not record.transfer_state
             or previous_state.sdp_renegotiation_count != transfer_state.sdp_renegotiation_count
         ):
-            previous_state.sdp_renegotiation_count, previous_state.transferee_updated_sdp = (
-                transfer_state.sdp_renegotiation_count,
-                offer,
-            )
+            previous_state.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
+            previous_state.transferee_updated_sdp = offer
             previous_state.target_reinvite_cseq = 0
             bridge_manager.store_transfer_and_next_check(record, previous_state)
         return True
@@ -164,14 +160,10 @@ class TargetOfferReinvite(Reinvite):
         end = transfer_state.transferor_endpoint(transfer.key).other_party_endpoint
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
         if transfer_state.sends_offer_to_target:
-            self.cseq_attribute_name, self.offer = (
-                "target_reinvite_cseq",
-                transfer_state.transferee_updated_sdp,
-            )
-        self.connected_line_header, self.sdp_renegotiation_count = (
-            transfer_state.connected_identity_header,
-            transfer_state.sdp_renegotiation_count,
-        )
+            self.cseq_attribute_name = "target_reinvite_cseq"
+            self.offer = transfer_state.transferee_updated_sdp
+        self.connected_line_header = transfer_state.connected_identity_header
+        self.sdp_renegotiation_count = transfer_state.sdp_renegotiation_count
         layer = transfer.worker.transaction_layer
         layer.timers.start(
             transfer.worker.now, OFFER_REQUEST_LIFETIME_64T1 * layer.transaction_timeout, self, 1

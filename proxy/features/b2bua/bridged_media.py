@@ -57,10 +57,8 @@ def rewrite_sdp_for_leg(
     """
     store_media_relay_sdp_origins(dialog)
     if message.is_request:
-        source_dialog, receiver = (
-            _connecting_dialog(worker, dialog),
-            _receiver_address(dialog, message),
-        )
+        source_dialog = _connecting_dialog(worker, dialog)
+        receiver = _receiver_address(dialog, message)
         _pass_through_relay(worker, dialog, message, callback, source_dialog, receiver)
     else:
         _pass_through_relay(worker, dialog, message, callback, None)
@@ -201,10 +199,8 @@ class BridgedSdpRewriter:
 
 def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     """Return a message with the From and To tags of `dialog`, for that call's media relay."""
-    caller, callee = (
-        dialog_caller_tag(dialog),
-        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX),
-    )
+    caller = dialog_caller_tag(dialog)
+    callee = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
     tags = (caller, callee) if dialog.from_caller else (callee, caller)
     values = [b"<sip:side@invalid>;tag=" + tag for tag in tags]
     return with_header_values(message, dict(zip((FROM, TO), values, strict=True)))

@@ -123,10 +123,8 @@ class BridgeManager(BridgedCalls):
         `VERDICT_FORWARD_TO_OTHER_LEG` if it was rewritten for the other leg, or else the status
         code to reply with.
         """
-        bridge, transfer_state = (
-            read_bridge(dialog.encoded_record),
-            read_transfer_state(dialog.encoded_record),
-        )
+        bridge = read_bridge(dialog.encoded_record)
+        transfer_state = read_transfer_state(dialog.encoded_record)
         method = relay.message.method
         if bridge is not None and bool(bridge.has_caller_left) == dialog.from_caller:
             return self._on_replaced_party_request(dialog, method)
@@ -349,10 +347,8 @@ class BridgeManager(BridgedCalls):
         if record.call_id == response.call_id:
             return with_header_values(response, values)
         message = with_header_values(response, {**values, CALL_ID: record.call_id})
-        address, hand_over = (
-            self.worker.identity.listeners[0],
-            self.worker.hand_over_to_call_id_owner,
-        )
+        address = self.worker.identity.listeners[0]
+        hand_over = self.worker.hand_over_to_call_id_owner
         if hand_over is not None and hand_over(0, address.sockaddr, message.data):
             return response  # another worker has the requester; this untranslated copy is dropped
         return message

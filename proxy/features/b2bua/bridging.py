@@ -142,19 +142,11 @@ def _finish_consultation_transfer(record: DialogRecord, transfer_state: Transfer
         transferor_is_caller=int(not transfer_state.target_is_caller),
         suppress_notify=1,
     )
-    (
-        bridged_state.target_call_key,
-        bridged_state.target_call_callee_tag,
-        bridged_state.target_is_caller,
-    ) = (
-        record.key,
-        transfer_state.target_call_callee_tag,
-        transfer_state.target_is_caller,
-    )
-    bridged_state.transferee_sdp, bridged_state.target_ack_cseq = (
-        transfer_state.transferee_sdp,
-        transfer_state.target_ack_cseq,
-    )
+    bridged_state.target_call_key = record.key
+    bridged_state.target_call_callee_tag = transfer_state.target_call_callee_tag
+    bridged_state.target_is_caller = transfer_state.target_is_caller
+    bridged_state.transferee_sdp = transfer_state.transferee_sdp
+    bridged_state.target_ack_cseq = transfer_state.target_ack_cseq
     store_transfer_state(record, bridged_state)
     return True
 

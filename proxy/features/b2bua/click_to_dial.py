@@ -141,11 +141,9 @@ class ClickToCall(Transfer):
             transfer_state = TransferState.decode(
                 TransferState.decode(record.transfer_state).follow_up_transfer
             )
-            (
-                transfer_state.callee_tag,
-                transfer_state.interim_answer_sdp,
-                transfer_state.interim_ack_cseq,
-            ) = tag, sdp_answer, cseq
+            transfer_state.callee_tag = tag
+            transfer_state.interim_answer_sdp = sdp_answer
+            transfer_state.interim_ack_cseq = cseq
             leg.sdp = offer
             confirm_leg(leg, record)
             record_party_left(record, CallEndpoint(record.key, b"", tag, True))
@@ -168,10 +166,8 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: Transfe
     """
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
-    message, local_address = (
-        parse(transfer_state.refer_request),
-        worker.identity.contact_address(0, b"").partition(b";")[0],
-    )
+    message = parse(transfer_state.refer_request)
+    local_address = worker.identity.contact_address(0, b"").partition(b";")[0]
     invite = with_header_values(
         message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (local_address, message.branch)}
     )

@@ -280,10 +280,8 @@ class MusicOnHold(TimerOwner):
             and transfer_state.step == STEP_CALLING_TARGET
             and transfer_state.has_both_parties
         ):
-            call_end, hold_sdp = (
-                transfer_state.transferor_endpoint(self.transfer.key),
-                inactive_sdp(self.transferee_sdp),
-            )
+            call_end = transfer_state.transferor_endpoint(self.transfer.key)
+            hold_sdp = inactive_sdp(self.transferee_sdp)
             self.transfer.is_hold_reinvite_pending = True
             Reinvite(
                 self.transfer, call_end, "transferor_hold_cseq", hold_sdp, self._on_transferor_held
@@ -339,10 +337,8 @@ class MusicOnHold(TimerOwner):
             )  # it has yet to pass this call's media relay
         if not offer:
             return False
-        call_end, self.transferor_reinvite = (
-            transfer_state.transferor_endpoint(self.transfer.key),
-            None,
-        )
+        call_end = transfer_state.transferor_endpoint(self.transfer.key)
+        self.transferor_reinvite = None
         Reinvite(
             self.transfer, call_end, "transferor_offer_cseq", offer, self._on_transferor_sdp_answer
         ).send_reinvite()

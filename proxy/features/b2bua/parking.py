@@ -72,10 +72,8 @@ def park(
         return True
     aor = _parking_slot_aor(request, slot_name)
     if not dialog.join_profile(PARKED_CALLS_PROFILE, aor, 1):
-        request.fallback_response_status, request.rejected_by = (
-            STATUS_BUSY_HERE,
-            REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE,
-        )
+        request.fallback_response_status = STATUS_BUSY_HERE
+        request.rejected_by = REJECTED_BY_CALL_LIMIT + PARKED_CALLS_PROFILE
         return False
     recall_at = request.worker.wall + seconds
     parking_state = ParkingState(b"", aor, seconds, recall_at, recall_uri)
@@ -110,10 +108,8 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
     bridge_manager: BridgeManager = _require_call_tracker(request).bridge_manager
-    parked_call, message = (
-        _find_parked_call(bridge_manager, _parking_slot_aor(request, slot_name)),
-        request.message,
-    )
+    parked_call = _find_parked_call(bridge_manager, _parking_slot_aor(request, slot_name))
+    message = request.message
     if parked_call is None or parked_call.key == dialog_key(message.call_id, message.from_tag):
         return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
     dialog = _create_dialog_or_reject(request)
@@ -191,10 +187,8 @@ def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | No
 
 def _is_parking_in_progress(bridge_manager: BridgeManager, dialog: Dialog) -> bool:
     """Return True if a call is being parked by a transfer that has not completed yet."""
-    transfer_state, bridge = (
-        read_transfer_state(dialog.encoded_record),
-        read_bridge(dialog.encoded_record),
-    )
+    transfer_state = read_transfer_state(dialog.encoded_record)
+    bridge = read_bridge(dialog.encoded_record)
     if transfer_state is not None:
         return transfer_state.is_caller_replaced(dialog.key)
     if bridge is None:
@@ -252,10 +246,8 @@ def start_parking_recall(
 
     Return False if there is no such target.
     """
-    target, wall = (
-        parking_state.recall_uri or parking_user_uri(dialog.record()),
-        bridge_manager.worker.wall,
-    )
+    target = parking_state.recall_uri or parking_user_uri(dialog.record())
+    wall = bridge_manager.worker.wall
     if not target:
         return False
     name = b"parked %b %d" % (dialog.key, parking_state.expires_at)
@@ -320,14 +312,10 @@ def _bridge_parked_call(
             is_attended=1,
             target_call_key=dialog.key,
         )
-        transfer_state.target_call_callee_tag, transfer_state.target_is_caller = (
-            parking_state.local_to_tag,
-            1,
-        )
-        transfer_state.target_sdp, transfer_state.sdp_offered_to_target = (
-            parking_state.offer_sdp,
-            parking_state.answer_sdp,
-        )
+        transfer_state.target_call_callee_tag = parking_state.local_to_tag
+        transfer_state.target_is_caller = 1
+        transfer_state.target_sdp = parking_state.offer_sdp
+        transfer_state.sdp_offered_to_target = parking_state.answer_sdp
 
         def store_transfer(record: DialogRecord) -> bool:
             if record.transfer_state:

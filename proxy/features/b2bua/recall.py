@@ -61,10 +61,8 @@ def build_recall_transfer_state(
         refer_to_header,
     )
     transfer_state.billed_user, transfer_state.has_transferor_left = failed_state.billed_user, 1
-    transfer_state.moh_call_key, transfer_state.moh_offer_sdp = (
-        failed_state.moh_call_key,
-        failed_state.moh_offer_sdp,
-    )
+    transfer_state.moh_call_key = failed_state.moh_call_key
+    transfer_state.moh_offer_sdp = failed_state.moh_offer_sdp
     transfer_state.moh_reinvite_cseq = failed_state.moh_reinvite_cseq
     if failed_state.interim_answer_sdp:
         transfer_state.interim_answer_sdp = failed_state.interim_answer_sdp

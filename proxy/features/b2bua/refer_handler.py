@@ -163,17 +163,13 @@ class AcceptedTransfer:
         """Call the music-on-hold server on behalf of the transferee. Nothing happens if this
         transfer's call to that server has already ended.
         """
-        bridge_manager, transfer_state, worker = (
-            self.transfer.bridge_manager,
-            self.transfer_state,
-            self.transfer.worker,
-        )
+        bridge_manager = self.transfer.bridge_manager
+        transfer_state = self.transfer_state
+        worker = self.transfer.worker
         tag = _local_tag_from_refer(worker, b"music", parse(transfer_state.refer_request))
         key = transfer_state.moh_call_key or derive_new_dialog_key(self.transfer.key, tag)
-        dialog, stored_call = (
-            bridge_manager.load_dialog(self.transfer.key),
-            bridge_manager.load_dialog(key),
-        )
+        dialog = bridge_manager.load_dialog(self.transfer.key)
+        stored_call = bridge_manager.load_dialog(key)
         transferee = None if dialog is None else transferee_call_end(dialog, transfer_state)
         transferee_call = (
             None if transferee is None else bridge_manager.load_dialog(transferee.dialog_key)
@@ -382,15 +378,11 @@ def _fill_state_from_refer(
 ) -> None:
     """Add a REFER's details, such as its CSeq and source address, to a new `transfer_state`."""
     refer = request.message
-    transfer_state.step, transfer_state.refer_request, transfer_state.refer_cseq = (
-        STEP_CALLING_TARGET,
-        refer.data,
-        refer.cseq,
-    )
-    transfer_state.refer_source, transfer_state.refer_listener_id = (
-        request.source.sockaddr,
-        request.listener,
-    )
+    transfer_state.step = STEP_CALLING_TARGET
+    transfer_state.refer_request = refer.data
+    transfer_state.refer_cseq = refer.cseq
+    transfer_state.refer_source = request.source.sockaddr
+    transfer_state.refer_listener_id = request.listener
     transfer_state.callee_tag, transfer_state.transferor_is_caller = (
         current_callee_tag(dialog),
         int(dialog.from_caller),
@@ -407,11 +399,9 @@ def _fill_state_from_refer(
     )
     transfer_state.target, transfer_state.replaces_header = refer_target
     if call_end is not None:
-        transfer_state.step, transfer_state.is_attended, transfer_state.target_call_key = (
-            STEP_AWAITING_TARGET_OFFER,
-            1,
-            call_end.dialog_key,
-        )
+        transfer_state.step = STEP_AWAITING_TARGET_OFFER
+        transfer_state.is_attended = 1
+        transfer_state.target_call_key = call_end.dialog_key
         transfer_state.target_call_callee_tag, transfer_state.target_is_caller = (
             call_end.callee_tag,
             int(not call_end.is_caller),

@@ -102,10 +102,8 @@ class Reinvite(TimerOwner):
 
         def send(message: Message) -> None:
             self.sent_sdp = extract_sdp(message)
-            headers, worker = (
-                reinvite_timer_headers(record, self.recipient.is_caller),
-                self.transfer.worker,
-            )
+            headers = reinvite_timer_headers(record, self.recipient.is_caller)
+            worker = self.transfer.worker
             if self.connected_line_header and gets_connected_line_updates(
                 worker, record, leg, self.recipient.is_caller
             ):

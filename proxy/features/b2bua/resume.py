@@ -62,10 +62,8 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     """
     worker = core.worker
     bridge_manager: BridgeManager = worker.features[CallTracker].bridge_manager
-    transferee, call_end = (
-        transferee_call_end(dialog, transfer_state),
-        transfer_state.transferor_endpoint(dialog.key),
-    )
+    transferee = transferee_call_end(dialog, transfer_state)
+    call_end = transfer_state.transferor_endpoint(dialog.key)
     transferee_call, record = bridge_manager.load_dialog(transferee.dialog_key), dialog.record()
     party_leg = find_party_leg(record, call_end)
     parties = [(record, call_end)] + (

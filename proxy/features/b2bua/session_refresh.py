@@ -63,10 +63,8 @@ class SessionRefreshReinvite(Reinvite):
             super().send_reinvite()
             return
         self.cseq = self.cseq or self.allocate_cseq()
-        party, to_caller = (
-            self.transfer.bridge_manager.find_party(self.recipient),
-            self.recipient.is_caller,
-        )
+        party = self.transfer.bridge_manager.find_party(self.recipient)
+        to_caller = self.recipient.is_caller
         if party is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
@@ -83,10 +81,8 @@ class SessionRefreshReinvite(Reinvite):
         transfer = self.transfer
 
         def record_refresh(record: DialogRecord, transfer_state: TransferState) -> bool:
-            transfer_state.session_refresh_cseq, retry_after_s = (
-                0,
-                GLARE_RETRY_S if status in GLARE_STATUSES else 0,
-            )
+            transfer_state.session_refresh_cseq = 0
+            retry_after_s = GLARE_RETRY_S if status in GLARE_STATUSES else 0
             record_session_refresh(
                 record, self.recipient.is_caller, transfer.worker.wall, retry_after_s
             )

@@ -97,11 +97,11 @@ class TransferorDialog(StoredTransfer):
         cseqs: list[int] = []
 
         def assign_cseq(record: DialogRecord, transfer_state: TransferState) -> bool:
-            leg, bit = (
-                record.find_callee(transfer_state.callee_tag),
+            leg = record.find_callee(transfer_state.callee_tag)
+            bit = (
                 FLAG_BYE_TO_CALLER_PENDING
                 if transfer_state.transferor_is_caller
-                else FLAG_BYE_TO_CALLEE_PENDING,
+                else FLAG_BYE_TO_CALLEE_PENDING
             )
             if leg is None:
                 return False
@@ -157,10 +157,8 @@ class TransferorDialog(StoredTransfer):
         `action` is the function that starts or stops it. Nothing happens if the call has no media
         relay.
         """
-        transferee_call, media = (
-            self.bridge_manager.load_dialog(transferee.dialog_key),
-            self.worker.features.get(MediaAnchor),
-        )
+        transferee_call = self.bridge_manager.load_dialog(transferee.dialog_key)
+        media = self.worker.features.get(MediaAnchor)
         if transferee_call is not None and media is not None:
             action(
                 media,

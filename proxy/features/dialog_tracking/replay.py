@@ -217,10 +217,8 @@ class CallReplay(TimerOwner):
         tried = relay.gateways_tried or []
         if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
             relay.gateways_tried = [*tried, (target, stored_branch.gateway)]
-        fork.relay_invocation_number, fork.relay_deadline_ms = (
-            stored_branch.relay_call_index,
-            stored_branch.ring_deadline_ms,
-        )
+        fork.relay_invocation_number = stored_branch.relay_call_index
+        fork.relay_deadline_ms = stored_branch.ring_deadline_ms
         branch = fork.add_branch(target, stored_branch.max_breadth)
         branch.via_branch, branch.sent_at_ms = stored_branch.via_branch, stored_branch.sent_ms
         branch.address = branch.destination = stored_branch.destination

@@ -389,10 +389,8 @@ class CallTakeover:
         does not mean that the restart has already happened, because another worker may own the
         transfer. When the INVITE is resent, the target retransmits its response.
         """
-        bridge_manager, bridge = (
-            self.call_tracker.bridge_manager,
-            read_bridge(target_call.encoded_record),
-        )
+        bridge_manager = self.call_tracker.bridge_manager
+        bridge = read_bridge(target_call.encoded_record)
         key = b"" if bridge is None else bridge.transfer_dialog_key
         dialog = self.call_tracker.tracker.get_dialog(key) if key else None
         if dialog is None or not dialog.is_live:

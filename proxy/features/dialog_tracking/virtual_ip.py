@@ -54,10 +54,8 @@ class VirtualIpWatcher:
         if self.cluster.sharing_tag_change_count() == self.sharing_tag_change_count:
             return
         self.sharing_tag_change_count = self.cluster.sharing_tag_change_count()
-        old_epochs, self.active_sharing_tag_epochs = (
-            self.active_sharing_tag_epochs,
-            self._read_sharing_tag_epochs(),
-        )
+        old_epochs = self.active_sharing_tag_epochs
+        self.active_sharing_tag_epochs = self._read_sharing_tag_epochs()
         # A new epoch of an active tag means that the address has been away meanwhile.
         changed_tags = {
             tag

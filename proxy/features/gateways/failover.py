@@ -315,10 +315,8 @@ class GatewayFailover:
         if self.result.tried:
             return None
         if stored.gateway:  # no gateway of this set was free
-            request.fallback_response_status, request.rejected_by = (
-                STATUS_UNAVAILABLE,
-                REJECTED_NO_GATEWAY,
-            )
+            request.fallback_response_status = STATUS_UNAVAILABLE
+            request.rejected_by = REJECTED_NO_GATEWAY
             return None
         self.gateway = None
         self.outcome = request.relay([stored.target], None, None)

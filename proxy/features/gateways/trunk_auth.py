@@ -197,10 +197,8 @@ def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
     `received_cseq` is the CSeq with which the request was received. Return 0 on failure.
     """
     cseq = 0
-    tag, to_caller = (
-        read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX),
-        not dialog.from_caller,
-    )
+    tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG_INDEX)
+    to_caller = not dialog.from_caller
 
     def allocate(record: DialogRecord) -> bool:
         nonlocal cseq

@@ -170,11 +170,9 @@ class MediaAnchor:
             or receiver_tag not in session.sdp_by_tag
         ):
             return
-        previous_sdp, session.rollback_sdp, session.answerer = (
-            session.rollback_sdp,
-            b"",
-            receiver_tag,
-        )
+        previous_sdp = session.rollback_sdp
+        session.rollback_sdp = b""
+        session.answerer = receiver_tag
         session.sdp_by_tag[sender_tag].received = previous_sdp
         name = relay_call_id(current_dialog, session.session_number)
         if session.previous_relay:
@@ -402,10 +400,8 @@ class SdpRewrite:
             return
         if current_dialog is not None:
             self.dialog = current_dialog
-            session, stored = (
-                self.session,
-                read_extension(current_dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD),
-            )
+            session = self.session
+            stored = read_extension(current_dialog.encoded_record, MEDIA_SESSION_RECORD_FIELD)
             if session is None or stored != self.encoded_stored_session:
                 session = decode_media_session(stored)
             if ng_response is not None and rewritten_sdp:

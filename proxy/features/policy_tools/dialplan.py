@@ -144,11 +144,9 @@ class Dialplan:
                     rule_sets.setdefault(dpid, DialplanRuleSet()).add(rule)
         for item in rule_sets.values():
             item.regex_rules.sort()
-        self._rule_sets_by_dpid, self.bad_rows, self.bad_row_errors = (
-            rule_sets,
-            invalid_count,
-            errors,
-        )
+        self._rule_sets_by_dpid = rule_sets
+        self.bad_rows = invalid_count
+        self.bad_row_errors = errors
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
         """Translate `number` with the dial plan whose `dpid` is `plan`. Return None if no rule

@@ -57,11 +57,9 @@ async def _route_redirected(
     forwarded call fails, the request gets its previous Request-URI and headers back.
     """
     relay, previous_outcome, forwarder = request.relay_state, request.outcome, request.forwarded_by
-    uri, changes, message = (
-        relay.request_uri,
-        relay.pending_header_changes,
-        _message_before_media_relay(request),
-    )
+    uri = relay.request_uri
+    changes = relay.pending_header_changes
+    message = _message_before_media_relay(request)
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_without(())
     referred_uri, relay.redirect_or_refer_uri = relay.redirect_or_refer_uri, new_uri

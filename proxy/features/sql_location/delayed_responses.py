@@ -90,10 +90,8 @@ class DelayedRegisterResponses(Feature):
         if result.is_record_changed:
             position, version = table.last_change_ring_position, self.version_clock.last_version
         else:
-            position, version = (
-                self.change_ring.head_position,
-                _newest_binding_version(request, result, table),
-            )
+            position = self.change_ring.head_position
+            version = _newest_binding_version(request, result, table)
         if self.change_ring.processed_position(self.change_ring_reader_index) >= position:
             return self.rejected_writes.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version

@@ -85,10 +85,8 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
         is_allowed, origin = _is_allowed_for_dialog(relay, target, address), "in-dialog target"
     elif target.provenance == URI_FROM_UNSIGNED_ROUTE:
         is_known = bool(relay.authenticated_caller) or is_trusted_source(worker, relay.source)
-        is_allowed, origin = (
-            is_known or relay.message.method not in CHARGEABLE_METHODS,
-            "in-dialog target",
-        )
+        is_allowed = is_known or relay.message.method not in CHARGEABLE_METHODS
+        origin = "in-dialog target"
     else:
         is_allowed, origin = False, "redirect or transfer target"
     if not is_allowed:
@@ -239,10 +237,8 @@ def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: byt
     """
     gateways = worker.features[ProtectedAddresses].gateways
     if gateways is not None and other_host in gateways.sources.hosts:
-        host_gateways, other_gateways = (
-            gateways.sources.gateways_at_host(host),
-            gateways.sources.gateways_at_host(other_host),
-        )
+        host_gateways = gateways.sources.gateways_at_host(host)
+        other_gateways = gateways.sources.gateways_at_host(other_host)
         member_sets = (set(item.members) for item in gateways.sets.values())
         return any(members & host_gateways and members & other_gateways for members in member_sets)
     group = worker.features[ProtectedAddresses].address_group_id(host)

@@ -51,10 +51,8 @@ def find_sender_and_receiver(
         )
         or Leg()
     )
-    caller, callee = (
-        find_dialog_party(worker, record, leg, True),
-        find_dialog_party(worker, record, leg, False),
-    )
+    caller = find_dialog_party(worker, record, leg, True)
+    callee = find_dialog_party(worker, record, leg, False)
     return (caller, callee) if dialog.from_caller else (callee, caller)
 
 

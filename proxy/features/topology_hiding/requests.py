@@ -183,10 +183,8 @@ def _hiding_state_from_dialog(
     )
     if dialog is None or dialog.did != did:
         return None
-    hiding_state, is_caller = (
-        read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset),
-        party == TO_CALLER,
-    )
+    hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
+    is_caller = party == TO_CALLER
     if (
         is_caller
         and request.to_tag

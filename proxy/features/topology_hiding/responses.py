@@ -125,10 +125,8 @@ def hide_response(
 def _is_response_minus_top_via(datagram: bytes, response: Message) -> bool:
     """Return True if `datagram` is exactly `response` without its first Via line."""
     top_via_index = response.first_header_index(VIA)
-    head, rest_at = (
-        response.name_start[top_via_index] - response.start,
-        response.name_start[top_via_index + 1],
-    )
+    head = response.name_start[top_via_index] - response.start
+    rest_at = response.name_start[top_via_index + 1]
     rest = response.body_end - rest_at
     return (
         len(datagram) == head + rest

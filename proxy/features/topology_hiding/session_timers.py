@@ -167,10 +167,8 @@ def session_timer_2xx_changes(
     Return the header changes and the new header lines. `requested_timer` is the timer that the
     request's sender asked for, as carried in this server's Via.
     """
-    session_timer, responder_timer = (
-        decode_session_timer(requested_timer) if requested_timer else None,
-        parse_session_timer(response, b"uac"),
-    )
+    session_timer = decode_session_timer(requested_timer) if requested_timer else None
+    responder_timer = parse_session_timer(response, b"uac")
     bridge = None if dialog is None else read_bridge(dialog.encoded_record)
     if dialog is not None and bridge is None:
         store_session_timers(
@@ -194,10 +192,8 @@ def on_generated_refresh_2xx(
     worker: Any, dialog: Dialog, to_caller: bool, response: Message
 ) -> None:
     """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
-    timer, session_timer = (
-        active_session_timers(dialog.record()).get(to_caller),
-        parse_session_timer(response, b"uac"),
-    )
+    timer = active_session_timers(dialog.record()).get(to_caller)
+    session_timer = parse_session_timer(response, b"uac")
     if timer is not None:
         new_timer = (
             timer if session_timer is None else timer._replace(interval_s=session_timer.interval_s)

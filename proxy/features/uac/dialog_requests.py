@@ -314,10 +314,8 @@ class InDialogSender:
         transfer_state = read_transfer_state(dialog.encoded_record)
         if transfer_state is None or not pings:
             return
-        dialog_pings, transferor_is_caller = (
-            [DialogKeepalivePing(not transfer_state.transferor_is_caller, "UPDATE")],
-            bool(transfer_state.transferor_is_caller),
-        )
+        dialog_pings = [DialogKeepalivePing(not transfer_state.transferor_is_caller, "UPDATE")]
+        transferor_is_caller = bool(transfer_state.transferor_is_caller)
         timer = active_session_timers(dialog.record()).get(transferor_is_caller)
         if (
             timer is not None
