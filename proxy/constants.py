@@ -12,7 +12,7 @@ class Transport(NamedTuple):
     """A SIP transport with its default port and DNS names (RFC 3263 §4, RFC 7118 §5, §8)."""
 
     name: bytes  # lower case as in URIs; Via uses upper case
-    default_port: int  # default port
+    default_port: int
     naptr_service: bytes  # NAPTR service field
     srv_prefix: bytes  # prefix of the SRV query name
     is_secure: bool = False  # TLS: the certificate must match the target host

@@ -24,7 +24,8 @@ class BranchHook(Feature):
         """
         if not targets or request.in_dialog or request.is_from_peer_node or request.final_status:
             return
-        # A request that is repeated with trunk credentials has the same target, already changed.
+        # A request that is resent with trunk credentials has the same target, which the handler has
+        # already changed.
         earlier_targets = (
             [] if request.fork is None else [branch.target for branch in request.fork.branches]
         )

@@ -81,7 +81,7 @@ class PasswordLookup(Task):
         super().__init__(worker)
         self._password_source_handler = find_password
         self._pending_query = pending_query
-        # keeps the script alive across a reload (see `PeriodicJobRun`)
+        # keeps the policy loaded across a reload (see `PeriodicJobRun`)
         self._policy_gc_guard = find_password.__globals__.get("on_request")
         assert isinstance(pending_query.query, SubscriberQuery)
         self._subscriber_query = pending_query.query

@@ -67,7 +67,7 @@ class PeriodicJobRun(Task):
         self._job_name = job.__name__
         self._on_finished = on_finished
         self._operation_count_at_last_resume = 0
-        # Holding the handler keeps the script alive if a reload replaces it meanwhile.
+        # This reference keeps the policy loaded if a reload replaces it meanwhile.
         self._policy_gc_guard = job.__globals__.get("on_request")
 
     def resume(self, pending: Pending) -> None:

@@ -285,7 +285,7 @@ class Request(ProxyRequest, Server):
         Return False if that relay set is not available, or if the request does not create a tracked
         call.
         """
-        # decided before the redirect
+        # after a redirect, the first routing has already decided this
         if self.forwarded_by is not None and self.redirect_visited_aors is not None:
             dialog = self._dialog()
             return dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY > 0
@@ -650,7 +650,7 @@ class Request(ProxyRequest, Server):
                 parse_uri(uri)
             except BadMessage as error:
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
-        # by an earlier call of this method
+        # the value that an earlier call of this method has set, if any
         current_value = self.relay_state.header_changes().changed_value(header)
         address = parse_name_addr(
             current_value or self.message.value(self.message.first_header_index(header))

@@ -64,17 +64,17 @@ class AntiEntropy:
         self.unsynced_reason = "" if has_complete_copy else "just started"
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.outgoing_snapshot: OutgoingSnapshot | None = None
-        # peer that got SNAPSHOT_DEFERRED -> time until which it counts as load
+        # peer that was sent SNAPSHOT_DEFERRED -> time until which it counts towards our load
         self.snapshot_deferral_end_by_peer: dict[int, int] = {}
         # the peer to serve next, and its request
         self._queued_snapshot_request: tuple[int, SnapshotRequest] | None = None
-        # donor and request ID of the last complete snapshot
+        # source node and request ID of the last complete snapshot
         self._last_snapshot_source_and_id = (0, 0)
         # summary of the last snapshot received: node, records, new, at
         self.last_snapshot_summary: dict[str, int] = {}
         self.started_at = -1
         self._snapshot_request_count = 0
-        # donor -> earliest time to ask it again
+        # source node -> earliest time to request a snapshot from it again
         self._snapshot_retry_at_by_peer: dict[int, int] = {}
 
     # -- sync state --------------------------------------------------------------------------------
@@ -158,9 +158,8 @@ class AntiEntropy:
         if not self.link_by_peer:
             self.mark_copy_complete("the only node")
         elif self._peers_with_complete_data():
-            if (
-                not self._snapshot_retry_at_by_peer
-            ):  # otherwise keep the reason why the last attempt failed
+            # otherwise keep the reason why the last attempt failed
+            if not self._snapshot_retry_at_by_peer:
                 self.unsynced_reason = "waiting for a donor"
         elif not self.settings.seed:
             self.unsynced_reason = "no node is synced, and this one is not a seed"
@@ -348,10 +347,11 @@ class AntiEntropy:
         end = SnapshotEnd.decode(frame.body)
         snapshot = self._find_incoming_snapshot(link, end.request_id)
         if snapshot is None:
+            # our final SNAPSHOT_ACK was lost
             if self._last_snapshot_source_and_id == (
                 link.peer_node_id,
                 end.request_id,
-            ):  # our final SNAPSHOT_ACK was lost
+            ):
                 self._send_snapshot_ack(link, end.request_id, frame.sequence)
             return
         if not snapshot.is_complete(frame.sequence, end):
@@ -501,7 +501,7 @@ class AntiEntropy:
             is_scanning
             and now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms // 5
         ):
-            # so that a long scan does not time out on either side
+            # send an empty frame, so that a long scan does not time out on either side
             frames.append(snapshot.build_frame())
         for frame_number, body in frames:
             self.outbox.send_frame(link, FrameKind.SNAPSHOT, frame_number, body)

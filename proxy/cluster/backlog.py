@@ -23,7 +23,7 @@ BacklogEntry = tuple[int, bytes]  # table, key
 
 ENTRY_HEADER_BYTES = 3
 _EMPTY_ENTRY_HEADER = bytes(ENTRY_HEADER_BYTES)
-# entries per page (the last batch may exceed it); a page is searched linearly
+# entries per chunk (the last batch may exceed it); a chunk is searched linearly
 ENTRIES_PER_CHUNK = 1_024
 
 
@@ -39,7 +39,8 @@ class ReplicationBacklog:
         self.next_change_position = 0
         self.oldest_change_position = 0  # the oldest position from which a peer can resume
         self._entry_chunks: deque[bytearray] = deque()
-        self._chunk_start_positions: deque[int] = deque()  # the position of each page's first entry
+        # the position of each chunk's first entry
+        self._chunk_start_positions: deque[int] = deque()
 
     def extend(self, encoded_entries: bytes, count: int) -> None:
         """Append `count` encoded keys of changed records to the replication backlog.

@@ -48,13 +48,12 @@ class ChangeEncoder:
         self.codecs = codecs
         self.unreplicated_table_ids = unreplicated_table_ids  # tables that are not replicated
         self.batches: dict[int, EncodedChangeBatch] = {}
-        self.change_count = 0  # number of changes
+        self.change_count = 0
         self.first_backlog_position = 0  # backlog position of the first change
         self._backlog_entries = BytesBuilder()
         self._batch_buffer = BytesBuilder()
-        self._batch_backlog_position = self._batch_record_count = self._delta_record_count = (
-            0  # state of the open batch
-        )
+        # state of the open batch
+        self._batch_backlog_position = self._batch_record_count = self._delta_record_count = 0
         self._current_table_codec: RecordCodec | None = None
         self._current_table_id = 0
         self._current_record_key = b""

@@ -195,9 +195,8 @@ class Cluster:
         link.is_ack_pending = link.needs_retransmission = False
         self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
         self.quota_coordinator.on_peer_restart(link.peer_node_id)
-        self._next_counts_report_at = (
-            self._next_full_counts_report_at
-        ) = -1  # the peer has lost the counts sent earlier
+        # the peer has lost the counts sent earlier
+        self._next_counts_report_at = self._next_full_counts_report_at = -1
 
     def drain_outbox(self) -> list[tuple[int, int, bytes]]:
         """Return and clear the outgoing frames, as (next hop, channel, frame) tuples."""
@@ -292,9 +291,8 @@ class Cluster:
         if hop and receiver.state == LinkState.DOWN:
             receiver.handle_event(LinkEvent.PEER_REACHABLE)
             receiver.hello_retry_at = link.unanswered_request_count = 0
-            self._next_counts_report_at = (
-                self._next_full_counts_report_at
-            ) = -1  # the peer has not received our counts
+            # the peer has not received our counts
+            self._next_counts_report_at = self._next_full_counts_report_at = -1
             self.outbox.log_event("node up", f"node {link.peer_node_id}")
         elif not hop and receiver.state != LinkState.DOWN:
             receiver.handle_event(LinkEvent.PEER_UNREACHABLE)
@@ -406,9 +404,8 @@ class Cluster:
         timers = self.settings.timers
         self._next_counts_report_at = now + timers.counts_report_interval_ms
         if self.is_idle and not self.cluster_wide_counts.local_counts:
-            self._next_counts_report_at = max(
-                self._next_counts_report_at, self._next_heartbeat_at
-            )  # send both in one wake-up
+            # send counts and heartbeat in one wake-up
+            self._next_counts_report_at = max(self._next_counts_report_at, self._next_heartbeat_at)
         if now >= self._next_housekeeping_at:
             self._next_housekeeping_at = now + HOUSEKEEPING_INTERVAL_MS
             self.cluster_wide_counts.expire_peer_counts(now)

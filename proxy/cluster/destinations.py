@@ -19,11 +19,11 @@ from proxy.shm.destination_table import DestinationHealthTable
 from proxy.versions.hlc import HybridClock
 
 # Kinds of state records.
-# per site and gateway: one byte (0 = up), then the reason why it is down
+# Per site and gateway: one byte (0 = up), then the reason why it is down.
 RECORD_KIND_GATEWAY_HEALTH: Final = b"found"
-# per gateway: whether the operator enabled it, and the earlier setting
+# Per gateway: whether the operator enabled it, and the previous setting.
 RECORD_KIND_ADMIN_STATE: Final = b"wanted"
-RECORD_KIND_NODE_SITE: Final = b"site"  # per node: the name of its site
+RECORD_KIND_NODE_SITE: Final = b"site"  # Per node: the name of its site.
 
 MAX_COMMIT_ATTEMPTS: Final = 64
 RECORDS_PER_TABLE_SCAN: Final = 500

@@ -47,7 +47,7 @@ if not cython.compiled:
 CHECKSUM_BUCKET_COUNT = 4096
 BUCKET_CHECKSUM_ARRAY_BYTES = 8 * CHECKSUM_BUCKET_COUNT
 RECORD_CHANGED = 1  # result of `AntiEntropyDigests.update_record`: the record has changed
-# it has changed, but its static part is the same as when it was last sent
+# the record has changed, but its static part is the same as when it was last sent
 ONLY_DELTA_FIELDS_CHANGED = 2
 _RECORD_CHANGED = RECORD_CHANGED
 _ONLY_DELTA_FIELDS_CHANGED = ONLY_DELTA_FIELDS_CHANGED

@@ -13,7 +13,7 @@ if not cython.compiled:
     from proxy.shm.little_endian import get_u64, prefetch, put_u64
 
 FINGERPRINT_ENTRY_BYTES = 24
-INITIAL_ENTRY_CAPACITY = 64  # initial number of cells
+INITIAL_ENTRY_CAPACITY = 64
 
 
 class FingerprintTable:
@@ -75,7 +75,8 @@ class FingerprintTable:
     def find_entry_offset(self, key_hash: int) -> int:
         """Return the offset of a key hash's table entry, or of the free entry to use for it."""
         p = self._entries
-        key_hash = key_hash if key_hash else 1  # 0 marks a free cell; this affects one hash in 2^64
+        # 0 marks a free entry; this affects one hash in 2^64
+        key_hash = key_hash if key_hash else 1
         index = key_hash & self._index_mask
         offset = FINGERPRINT_ENTRY_BYTES * index
         while get_u64(p, offset) != 0 and get_u64(p, offset) != key_hash:
@@ -87,7 +88,7 @@ class FingerprintTable:
         """Prefetch the table entry for a record's key hash into the CPU cache."""
         offset = FINGERPRINT_ENTRY_BYTES * (key_hash & self._index_mask)
         prefetch(self._entries, offset)
-        # some cells span two cache lines
+        # some entries span two cache lines
         prefetch(self._entries, offset + FINGERPRINT_ENTRY_BYTES - 1)
         return 0
 
@@ -103,7 +104,8 @@ class FingerprintTable:
             name = get_u64(p, FINGERPRINT_ENTRY_BYTES * index)
             if name == 0:
                 break
-            # Move an entry into the hole if its home cell is at or before the hole.
+            # Move an entry into the hole if the index that its key hashes to is at or before the
+            # hole.
             if ((index - name) & self._index_mask) >= ((index - hole) & self._index_mask):
                 _copy_entry(p, FINGERPRINT_ENTRY_BYTES * hole, p, FINGERPRINT_ENTRY_BYTES * index)
                 hole = index

@@ -38,7 +38,8 @@ class LinkEvent(IntEnum):
     PEER_UNREACHABLE = 1  # the peer became unreachable
     PEER_RESTARTED = 2  # the peer has restarted and has a new epoch
     REPLICATION_RESUMED = 3  # the peer resumes from our position
-    REPLICATION_NOT_RESUMED = 4  # it cannot resume: new changes follow, older ones need a snapshot
+    # the peer cannot resume: it gets new changes, and needs a snapshot for older ones
+    REPLICATION_NOT_RESUMED = 4
     CHANGES_MISSED = 5  # the peer skipped changes, or one could not be applied here
     SNAPSHOT_COMPLETED = 6  # a complete snapshot arrived and no change was missed meanwhile
 
@@ -246,13 +247,13 @@ class PeerLink:
         self.hello_rejection_logged_at = -REJECTED_PEER_LOG_INTERVAL_MS
         # supports dialog IDs in OpenSIPS' format; version 0.1.0 does not
         self.supports_opensips_dialog_ids = True
-        # takes part in gateway quotas; None until its HELLO arrives
+        # whether the peer supports gateway quotas; None until its HELLO arrives
         self.supports_gateway_quotas: bool | None = None
         # optional tables that it supports and older versions may not
         self.supported_optional_tables: tuple[int, ...] | None = None
         self.replication_stall_reason = ""  # a sentence that explains why replication is stalled
-        self.checksums_matched_at = -1  # when its digests last matched the local ones
-        self.unanswered_request_count = 0  # requests sent since its last frame
+        self.checksums_matched_at = -1  # when the peer's checksums last matched ours
+        self.unanswered_request_count = 0  # requests sent since the peer's last frame
 
     @property
     def is_unresponsive(self) -> bool:

@@ -24,7 +24,7 @@ class Peer:
     node_id: int
     last_seen_at: int = NEVER_SEEN_TIMESTAMP
     last_heartbeat: ClusterHeartbeat | None = None
-    clock_offset_ms: int = 0  # its clock minus ours, including the network delay
+    clock_offset_ms: int = 0  # the peer's clock minus ours, including the network delay
 
 
 class Membership:

@@ -249,12 +249,10 @@ class Welcome(NamedTuple):
         return cls(hello_id, position, bool(is_resumed))
 
 
-CHANGE_BATCH_HEADER_STRUCT = Struct(
-    "<Q"
-)  # the position that the batch follows; the frame's sequence is its end
-SNAPSHOT_HEADER_STRUCT = Struct(
-    "<Q"
-)  # the request ID; the frame's sequence is its number in the snapshot
+# the position that the batch follows; the frame's sequence is its end
+CHANGE_BATCH_HEADER_STRUCT = Struct("<Q")
+# the request ID; the frame's sequence is its number in the snapshot
+SNAPSHOT_HEADER_STRUCT = Struct("<Q")
 
 
 class ReplicationAck(NamedTuple):
@@ -265,7 +263,7 @@ class ReplicationAck(NamedTuple):
     """
 
     recipient_start_epoch: int  # epoch of the acknowledged changes
-    max_frames_in_flight: int  # maximum number of frames in flight
+    max_frames_in_flight: int
     has_missing_changes: bool  # changes are missing: retransmit from this position
     has_all_older_changes: bool  # no older changes are missing either
 
@@ -363,7 +361,7 @@ class ClusterHeartbeat(NamedTuple):
     pending_snapshot_count: int  # snapshots that the sender is serving or has deferred
     is_node_enabled: bool
     live_peers: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
-    sharing_tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
+    sharing_tags: tuple[tuple[str, int, int], ...]  # name, epoch, active node
     steady_clock_ms: int = 0
 
     def encode(self) -> bytes:

@@ -22,10 +22,10 @@ from proxy.shm.shared_cluster_state import (
     PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC,
 )
 
-# A peer confirms that its changes have reached every node. With another node down it cannot, and
-# its backlog is assumed to have arrived after this time.
+# A peer normally confirms that its changes have reached every node. It cannot while another node is
+# down, so its backlog is assumed to have arrived after this time.
 PEER_CATCH_UP_TIMEOUT_MS: Final = 10_000
-# intervals; the virtual IP may move before the peer counts as down
+# in heartbeat intervals; the virtual IP may move before the peer counts as down
 LATE_HEARTBEAT_INTERVAL_FACTOR: Final = 2.5
 REQUIRED_CLOCK_LAG_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
 MAX_CLOCK_LAG_JITTER_MS: Final = 50
@@ -38,16 +38,14 @@ class PeerDialogSyncTracker:
     def __init__(self, cluster: Cluster, lost_peer_wait_ms: int) -> None:
         self.cluster = cluster
         self.lost_peer_wait_ms = lost_peer_wait_ms
-        self._caught_up_epoch_by_peer: dict[
-            int, int
-        ] = {}  # by peer: the epoch of which we have all changes
-        self._reconnect_times_by_peer: dict[
-            int, tuple[int, int]
-        ] = {}  # by peer: when, by our clock and by its
-        # unreachable and returning peers
+        # by peer: the start epoch for which we have all its changes
+        self._caught_up_epoch_by_peer: dict[int, int] = {}
+        # by peer: when it reconnected, by our clock and by its own
+        self._reconnect_times_by_peer: dict[int, tuple[int, int]] = {}
+        # the peers that are unreachable, and those that are catching up
         self._lost_and_returning_peers: tuple[list[int], list[int]] = [], []
         self._lost_peer_wait_ends_at = 0
-        # while no SIP message has arrived since
+        # SIP message count when all peers were lost; None once another message has arrived
         self._sip_message_count_at_peer_loss: int | None = None
         self._clock_lag_samples: deque[tuple[int, int]] = deque(maxlen=REQUIRED_CLOCK_LAG_SAMPLES)
 
@@ -190,4 +188,4 @@ class PeerDialogSyncTracker:
         if not is_stable or abs(max(lags)) < MIN_CLOCK_LAG_TO_CORRECT_MS:
             return 0
         self._clock_lag_samples.clear()
-        return max(lags)  # of the heartbeat with the shortest delay
+        return max(lags)  # the sample with the shortest network delay

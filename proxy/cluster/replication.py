@@ -74,7 +74,7 @@ class Replication:
         # if True, tombstones are dropped as soon as every node has them
         self.is_low_on_table_space = False
         self.checksum_scan_cursor = 0  # next scan cursor, or -1 when the scan is complete
-        self.are_checksums_current = False  # True if the digests include every local change
+        self.are_checksums_current = False  # True if the checksums include every local change
         self.fully_replicated_until_ms = 0
         # (backlog position, wall clock time)
         self._backlog_position_times: deque[tuple[int, int]] = deque(maxlen=MAX_BACKLOG_TIMESTAMPS)
@@ -242,9 +242,8 @@ class Replication:
         """
         limit = MAX_REPLICATION_BATCH_RECORDS
         if stop_at_encoded_batches and start_position < self.change_encoder.first_backlog_position:
-            limit = min(
-                limit, self.change_encoder.first_backlog_position - start_position
-            )  # this iteration's batches start there
+            # the batches of this iteration start at this position
+            limit = min(limit, self.change_encoder.first_backlog_position - start_position)
         records: dict[BacklogEntry, bytes] = {}
         end_position = start_position
         size = 0
@@ -539,7 +538,7 @@ class Replication:
         written before the clock was corrected.
         """
         max_lead_ms = self.settings.max_clock_lead_ms
-        # otherwise its heartbeats do not reach this node
+        # on an indirect link, the peer's heartbeats do not reach this node
         if link.next_hop_node_id == link.peer_node_id:
             max_lead_ms = self.membership.allowed_clock_lead_ms(link.peer_node_id, max_lead_ms)
         return (version >> 16) <= wall_ms + max_lead_ms

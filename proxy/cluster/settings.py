@@ -15,16 +15,16 @@ _SECRET_FINGERPRINT_HMAC_LABEL = b"sipherd: which secret a node has"
 class ClusterTimers:
     """Cluster protocol timers, in milliseconds unless the name ends in `_s`."""
 
-    heartbeat_interval_ms: int = 250  # heartbeat interval
+    heartbeat_interval_ms: int = 250
     peer_failure_timeout_ms: int = 1_500  # a node is down after this time without a heartbeat
     hello_retry_ms: int = 500  # retry interval for requests
     retransmit_timeout_ms: int = 400  # initial retransmission timeout
     max_retransmit_timeout_ms: int = 2_000  # maximum retransmission timeout; it doubles each time
     snapshot_timeout_ms: int = 5_000  # a snapshot is aborted after this time without progress
-    # interval between comparisons with a peer whose digests differ
+    # interval between comparisons with a peer whose checksums differ
     resync_interval_ms: int = 30_000
     first_resync_delay_ms: int = 5_000  # delay of the first comparison after a link recovers
-    # how long a seed waits for a donor (seed_fallback_interval)
+    # how long a seed node waits for a peer's snapshot (seed_fallback_interval)
     seed_fallback_delay_ms: int = 5_000
     counts_report_interval_ms: int = 200  # interval for sending changed counts (repl_prof_update)
     full_counts_report_interval_ms: int = 5_000  # interval for sending all counts

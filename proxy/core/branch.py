@@ -106,9 +106,9 @@ class Branch(TransactionUser):
         self.response: Message | None = None  # the failure response, kept until the best is chosen
         self.forwarded_response = b""  # the response as it will be forwarded upstream
         self.responder_address = b""  # the responder's real address if its Contact is not reachable
-        # header edits that pass it on
+        # header edits that pass `responder_address` on to the caller
         self.response_header_edits: tuple[tuple[int, bytes | None], ...] = ()
-        self.has_provisional_response = False  # a provisional response was received
+        self.has_provisional_response = False
         self.ringing_since = 0.0  # time of the first 18x that counts as ringing
         self.fork: BranchOwner | None = fork
         self.max_breadth = max_breadth
@@ -125,13 +125,13 @@ class Branch(TransactionUser):
         # What another worker needs to continue the branch after a takeover:
         self.relay_invocation_number = fork.relay_invocation_number
         self.relay_deadline_ms = fork.relay_deadline_ms
-        self.via_branch = b""  # set once the request is sent, like the next three
+        self.via_branch = b""  # this and the next three are set when the request is sent
         self.destination: Address | None = None
         self.listener = 0
         self.sent_at_ms = 0
         self.failure_status = 0  # as received, whereas `status` and `response` may be replaced
         self.failure_response = b""
-        # for a branch that another worker has sent: called instead of sending a new request
+        # for a branch that another worker has sent: called instead of sending the request again
         self.resume_after_takeover: Callable[[Branch, float], None] | None = None
 
     def record_provisional(self, status: int, now: float) -> int:
@@ -199,7 +199,7 @@ class Branch(TransactionUser):
                 fork.on_response_timeout(self, now)
         elif timer == CANCEL_TIMEOUT_TIMER_ID:
             fork.abandon_branch(self, now)
-        # a shorter rest would restart a 0 s timer repeatedly
+        # with less than 2 ms left, a 0 s timer would be restarted repeatedly
         elif now + 0.002 < self.timer_c_deadline:
             self.schedule_timer_c(fork.worker, now)
         else:

@@ -62,7 +62,7 @@ class ClientRequest(TransactionUser):
         self.client_transaction: Transaction | None = None
         self.ack_datagram = b""
         self.is_finished = False
-        # asked before it is sent
+        # if set, it must approve the destination before the request is sent
         self.destination_check: Callable[[Address], bool] | None = None
 
     @property

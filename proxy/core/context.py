@@ -105,7 +105,7 @@ class WorkerContext:
         # admission control
         self.emergency_matcher = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
         self.load_shedder = LoadShedder(OverloadRules())
-        # the policy, and what it waits for
+        # the policy's hooks and pending operations
         self.on_reply: ReplyHandler | None = None  # the policy's function, if defined
         self.policy_errors = PolicyErrorCounter()
         self.pending_operations = PendingOperations(transaction_layer.timers, counters)

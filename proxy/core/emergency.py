@@ -17,7 +17,7 @@ from proxy.sip.uri import Uri
 if not cython.compiled:
     from proxy.sip.grammar import find_byte, skip_digits
 
-DEFAULT_EMERGENCY_NAMES = (b"112", b"911", b"urn:service:sos", b"esnet")  # default
+DEFAULT_EMERGENCY_NAMES = (b"112", b"911", b"urn:service:sos", b"esnet")
 SOS_URN_PATTERN = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
 DATAGRAM_SCAN_BYTES = 2_048  # bytes searched in an unparsed datagram
 
@@ -32,9 +32,8 @@ class EmergencyMatcher:
         urns = [entry for entry in entries if entry.startswith(b"urn:")]
         namespaces = [entry for entry in entries if entry not in self.numbers and entry not in urns]
         uri_patterns = [rb"(?:sips?|tel):\+?%b(?=[@;>\s]|$)" % number for number in self.numbers]
-        uri_patterns += [
-            rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns
-        ]  # and its subservices
+        # a URN also matches its subservices
+        uri_patterns += [rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns]
         self._uri_pattern = re.compile(b"|".join(uri_patterns) or b"(?!)", re.IGNORECASE)
         namespace_pattern = b"|".join(re.escape(namespace) for namespace in namespaces) or b"(?!)"
         self._resource_priority_pattern = re.compile(

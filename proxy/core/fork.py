@@ -59,7 +59,8 @@ LOCAL_REQUEST_MAX_FORWARDS = 70  # for locally generated requests
 COMPLETED_ELSEWHERE_REASON_HEADER = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
 REJECTED_REASON_HEADER_FORMAT = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
-# Replaces the request after its 2xx: kept for 64*T1, it would be most of a call's memory.
+# Replaces the request after its 2xx. If the request were kept for 64*T1, it would take most of a
+# call's memory.
 FREED_RELAY_PLACEHOLDER = cast("Relay", None)
 
 
@@ -94,7 +95,7 @@ class Fork(ResponseContext):
         self.cancel_reason_headers = b""  # Reason header lines for our CANCELs (RFC 3326)
         self.original_cseq = relay.original_cseq
         self.is_invite = relay.is_invite
-        self.is_in_dialog = len(relay.message.to_tag) > 0  # True for an in-dialog request
+        self.is_in_dialog = len(relay.message.to_tag) > 0
         self.dialog_key = self.dialog_id = EMPTY_BYTES
         self.dialog_observer = None  # set if the dialog is tracked
         self.response_rewriter = None
@@ -104,9 +105,9 @@ class Fork(ResponseContext):
         self.serial_fork_group_count = 1  # number of serial groups that share Max-Breadth
         self.open_branch_count = 0
         self.non_ringing_18x_status = 0
-        self.ignored_failure_count = 0  # the failures of this many first branches do not count
+        self.ignored_failure_count = 0  # number of initial branches whose failures are ignored
         self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
-        self.hides_topology = relay.topology_hiding is not None  # topology hiding is on
+        self.hides_topology = relay.topology_hiding is not None
         self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
         self.relay_invocation_number = 0
         self.relay_deadline_ms = 0
@@ -228,7 +229,7 @@ class Fork(ResponseContext):
     def on_branch_resolved(self, branch: Branch, dns_result: NextHopResult) -> None:
         """Send a branch once its DNS lookup completes, or fail it with 503."""
         now = self.worker.now
-        # an INVITE branch would already be closed
+        # a cancelled INVITE branch would have been closed already; this handles other methods
         if self.final_status or branch.is_failover_stopped:
             self.close_branch(branch, 487, None, now)
         elif dns_result.targets:
@@ -287,7 +288,7 @@ class Fork(ResponseContext):
         )
         branch.via_branch, branch.destination = name, address
         branch.listener, branch.sent_at_ms = listener, worker.wall_ms
-        if self.dialog_observer is not None:  # the request is only queued so far
+        if self.dialog_observer is not None:  # the request is queued, but not sent yet
             self.dialog_observer.on_branches_changed(self)
         worker.counters.add(FWD_REQUESTS, 1)
         worker.counters.add(TM_UAC_TRANSACTIONS, 1)

@@ -10,7 +10,7 @@ from proxy.sip.message import Message
 
 RELAY_TIMEOUT_TIMER_ID = 0  # timer IDs of an `Outcome`
 STORE_RINGING_INVITE_TIMER_ID = 1
-STORE_RINGING_INVITE_DELAY_S = 1.0  # seconds; calls answered sooner are never stored
+STORE_RINGING_INVITE_DELAY_S = 1.0  # calls that are answered sooner are never stored
 
 
 class Outcome(Pending):

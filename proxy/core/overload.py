@@ -30,7 +30,7 @@ KIND_ESTABLISHED_CALL = overload.KIND_ESTABLISHED_CALL
 KIND_NEW_REGISTER = overload.KIND_NEW_REGISTER
 KIND_REGISTER_REFRESH = overload.KIND_REGISTER_REFRESH
 KIND_OTHER_REQUEST = overload.KIND_OTHER_REQUEST
-RETRY_AFTER_JITTER_MASK = 0xFFFF  # low half of the hash; the high half decided on admission
+RETRY_AFTER_JITTER_MASK = 0xFFFF  # low half of the hash; the high half decides on admission
 
 # BYE and similar methods without a To tag are not new work: the policy rejects them.
 SHEDDING_CLASS_BY_METHOD = {

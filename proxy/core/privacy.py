@@ -73,7 +73,8 @@ def strip_identity_headers(lines: bytes) -> bytes:
 def is_anonymous_uri(uri: Uri) -> bool:
     """Return True if a From URI denotes an anonymous caller."""
     user = uri.user
-    is_number = len(user) > 0 and user[0] <= ord("9")  # spares most callers the comparisons
+    # lets numeric callers skip the name comparison
+    is_number = len(user) > 0 and user[0] <= ord("9")
     return uri.host.endswith(b".invalid") or (not is_number and user.lower() in ANONYMOUS_USERS)
 
 

@@ -153,7 +153,7 @@ class ProxyCore:
                 self._dispatch_parsed_message(
                     parsed, data, address_from_sockaddr(sockaddr), listener
                 )
-        except Exception as error:  # noqa: BLE001 - a datagram must not cost a worker its calls
+        except Exception as error:  # noqa: BLE001 - one bad datagram must not crash the worker
             self._on_internal_error(error, data, sockaddr, listener)
 
     def _on_internal_error(

@@ -68,7 +68,8 @@ def record_rejection(
 def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
-    if is_ordinary_challenge(relay, branch):  # no rejection, so it has no source and is not counted
+    # a challenge is not a rejection, so it has no source and is not counted
+    if is_ordinary_challenge(relay, branch):
         return {**gateway_cdr_fields(relay, branch.target), b"phrase": _truncate_cdr_field(phrase)}
     return record_rejection(
         relay, branch, _rejected_by_cdr_value(relay, branch), branch.status, phrase

@@ -108,7 +108,7 @@ class Relay:
         self.redirect_or_refer_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path_flow_tokens = b""  # flow tokens for a Path header to another registrar
         self.strips_path_from_response = False  # remove Path from the response
-        self.topology_hiding: TopologyHidingState | None = None  # topology hiding state
+        self.topology_hiding: TopologyHidingState | None = None
 
     def top_via_with_received(self) -> bytes:
         """Return the request's top Via with the `received` and `rport` parameters filled in. See

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 RING_TIMEOUT_TOLERANCE_MS = 1_000
 EMPTY_BYTES = b""
 SEND_100_TRYING_TIMER_ID = 0
-# postponements of 100 Trying: after three seconds peers may consider us down
+# how often 100 Trying may be postponed; after three seconds, peers may consider us down
 MAX_100_TRYING_DEFERRALS = 15
 # leaves room for lines that the core and the policy add
 MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
@@ -264,7 +264,7 @@ class ServerRequest(PolicyRunner):
             return False
         self.message, hiding_state = restored
         relay = self.relay_state
-        # A transfer's INVITE already has its Via and dialog record.
+        # Preserve these fields: a transfer's INVITE already has its Via and dialog record.
         previous_state = (
             relay.top_via,
             relay.source_host_and_connection,
@@ -493,7 +493,7 @@ class ServerRequest(PolicyRunner):
             return True
         try:
             handler(self, reply)
-        except BaseException as error:  # noqa: BLE001 - as in step
+        except BaseException as error:  # noqa: BLE001 - a policy may raise anything
             self.log_policy_error(error)
             return False
         return True
@@ -662,7 +662,7 @@ class ServerRequest(PolicyRunner):
         """Send a response to the request; a second final response is ignored."""
         if self.final_status or self.dropped:
             return
-        # the caller has had this response, or must not get it
+        # the caller has already received this response, or must not receive it
         if self.stored_invite_replay is not None:
             if status >= 200:
                 self.stored_invite_replay.restore_remaining_branches()

@@ -363,7 +363,8 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
     if request.method != "CANCEL" or observer is None or not observer.may_have_unreplicated_calls():
         return is_forwarded
     _send_cancel_to_likely_targets(request, observer)
-    return True  # without a 481, the caller retransmits until the call's record may be here
+    # send no 481, so that the caller retransmits until the dialog record has been replicated
+    return True
 
 
 def _send_cancel_to_likely_targets(cancel: ProxyRequest, dialog_observer: DialogObserver) -> None:

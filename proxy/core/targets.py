@@ -175,7 +175,7 @@ def _target_from_replaces(
             aor = read_dialog_string(dialog.encoded_record, FROM_URI_INDEX)
         if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)
-            target.methods = ALL_METHODS  # it is a phone
+            target.methods = ALL_METHODS  # marks the target as a registered phone
             target.received = current_party_address(worker, aor, contact, real_address)
             return target
     return None

@@ -81,8 +81,8 @@ class Bridge(StoredFields):
     other call. Messages are then passed between the two remaining parties.
     """
 
-    callee_tag: bytes = b""  # callee tag of the dialog with the vacant end
-    has_caller_left: int = 0  # 1 if the caller's end is the vacant one
+    callee_tag: bytes = b""  # callee tag of the dialog that a party has left
+    has_caller_left: int = 0  # 1 if the caller is the party that has left
     bridged_dialog_key: bytes = b""  # key of the bridged call; empty if there is none yet
     bridged_dialog_id: bytes = b""
     bridged_callee_tag: bytes = b""
@@ -162,16 +162,17 @@ class TransferState(StoredFields):
     moh_uri: bytes = b""  # URI of the music on hold source for the transferee
     moh_call_key: bytes = b""  # key of the transferee's music on hold call
     moh_reinvite_cseq: int = 0  # CSeq of the re-INVITE that connected the transferee to the music
-    # CSeq of the re-INVITE to the transferor who gets the transferee back
+    # CSeq of the re-INVITE that reconnects the transferor to the transferee
     transferor_reinvite_cseq: int = 0
-    transferee_return_reinvite_cseq: int = 0  # CSeq of the re-INVITE that returns the transferee
+    # CSeq of the re-INVITE that reconnects the transferee to the transferor
+    transferee_return_reinvite_cseq: int = 0
     # CSeq of the re-INVITE that puts the transferor on hold meanwhile
     transferor_hold_cseq: int = 0
     moh_offer_sdp: bytes = b""  # the SDP offer that connected the transferee to the music
     session_refresh_cseq: int = 0  # CSeq of a re-INVITE that refreshes the transferee's session
     # header line that names the transferee to a consulted target
     connected_identity_header: bytes = b""
-    # the consulted target is sent `transferee_updated_sdp` instead of being asked for an offer
+    # send `transferee_updated_sdp` to the consulted target instead of asking it for an offer
     sends_offer_to_target: int = 0
     accepted_target_sdp: bytes = b""  # the target's SDP that the transferee has already answered
     sdp_renegotiation_count: int = 0  # times that a party has changed its SDP during this transfer

@@ -69,7 +69,7 @@ END_REASON_FAILED = int(EndReason.FAILED)
 STATUS_OK = 200
 EMPTY_BYTES = b""
 HEX_DIGITS = b"0123456789abcdef"
-# 1 for each byte that stands for itself in a JSON string
+# 1 for each byte that needs no escaping in a JSON string
 IS_PLAIN_JSON_BYTE = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
 COLON = ord(":")
 SEMICOLON = ord(";")

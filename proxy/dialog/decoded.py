@@ -146,12 +146,12 @@ class DialogRecord:
     session_timers: bytes = extension_field(b"timers")
     last_reinvite: bytes = extension_field(b"asked")  # the last re-INVITE, in B2BUA mode
     transferred_by: bytes = extension_field(b"transferred_by")  # user@domain of the transferor
-    # which end is vacant and the call bridged to it (see `Bridge`)
+    # which party has left, and the call that is bridged in its place (see `Bridge`)
     bridge_state: bytes = extension_field(b"joined")
     # state of a transfer in progress (see `TransferState`)
     transfer_state: bytes = extension_field(b"plan")
     parking_state: bytes = extension_field(b"parked")  # state of a parked call (see `ParkingState`)
-    # AoR of the binding that answered, if not To's
+    # AoR of the binding that answered, if it differs from To
     answered_by: bytes = extension_field(b"answered_by")
     attest: bytes = extension_field(b"attest")  # STIR/SHAKEN attestation level
     origid: bytes = extension_field(b"origid")  # STIR/SHAKEN origination identifier

@@ -125,7 +125,7 @@ TIMEOUT_END_REASONS = frozenset(
         EndReason.SETUP_TIMEOUT,
     }
 )
-# a call that this server rejects sooner has not waited for a response
+# a call that this server rejects within this time cannot have waited for a response
 IMMEDIATE_REJECTION_WINDOW_MS = 1_000
 
 
@@ -515,7 +515,8 @@ class Dialog:
             is_member = has_profile(self.encoded_record, name, value)
             if is_final and is_member:
                 return True
-            if is_final or is_member:  # it has failed, or another process has added the membership
+            # the commit has failed for good, or another process has added the membership
+            if is_final or is_member:
                 break
         self._remove_profile_member(key)
         return has_profile(self.encoded_record, name, value)
@@ -555,7 +556,7 @@ class Dialog:
         if self.encoded_record[STATE_OFFSET] == STATE_DELETED and is_dialog_tombstone(
             self.encoded_record
         ):
-            return True  # peers reject a tombstone with any field
+            return True  # peers reject a tombstone that has extension fields
         if self.staged_extension_fields is not None:
             for name, value in self.staged_extension_fields.items():
                 changed = mutable_copy_with_extension(draft, len(draft), name, value)  # type: ignore[arg-type]

@@ -199,4 +199,5 @@ def _extension_list_end(record: bytes, size: int, start: int) -> int:
     at `start`, and the record has `size` bytes.
     """
     end = start + get_u16(record, STRING_LENGTHS_OFFSET + 2 * EXTENSION_FIELDS_INDEX)
-    return end if end <= size else start  # a tombstone of 0.1.0 has the length but no data
+    # a tombstone from version 0.1.0 has the length field but no data
+    return end if end <= size else start

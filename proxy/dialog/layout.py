@@ -146,13 +146,15 @@ FLAG_HAS_BRIDGE_STATE: Final = 1 << 19  # the record has bridge, transfer or par
 FLAG_HAS_SESSION_TIMER: Final = 1 << 20  # a leg has a session timer with this server
 FLAG_STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
 FLAG_CALLER_TLS_VERIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
-FLAG_ANSWER_INFERRED: Final = 1 << 23  # no 2xx or ACK was seen; the answer has the time of the BYE
+# no 2xx or ACK was seen, so the BYE's time is used as the answer time
+FLAG_ANSWER_INFERRED: Final = 1 << 23
 FLAG_END_INFERRED: Final = 1 << 24  # a timeout ended the call, and no party has confirmed that
-# that node received nothing from peers or user agents then
+# the timeout occurred while the node received nothing from peers or user agents
 FLAG_ENDED_DURING_OUTAGE: Final = 1 << 25
 # the INVITE had failed, and its retransmission was routed again
 FLAG_INVITE_REROUTED: Final = 1 << 26
-FLAG_UNMATCHED_MESSAGE_RECORD: Final = 1 << 27  # not a call, but a message of one (observations.py)
+# the record is not a call but a message of an unknown call (observations.py)
+FLAG_UNMATCHED_MESSAGE_RECORD: Final = 1 << 27
 UNCONFIRMED_END_FLAGS: Final = FLAG_END_INFERRED | FLAG_ENDED_DURING_OUTAGE
 # cleanup that an ended call must wait for
 CLEANUP_PENDING_FLAGS: Final = BYE_PENDING_FLAGS | FLAG_USES_MEDIA_RELAY
@@ -165,7 +167,7 @@ FLAG_BYE_TO_CALLER_PENDING: Final = 4
 LEG_FLAG_NOT_REGISTERED_PHONE: Final = 8
 LEG_FLAG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
 LEG_FLAG_LOST_IN_CRASH: Final = 32  # the leg was ringing when its worker or node died
-LEG_FLAG_2XX_MISSED: Final = 128  # an ACK or BYE has shown the answer, but no 2xx is recorded
+LEG_FLAG_2XX_MISSED: Final = 128  # an ACK or BYE proves the answer, but no 2xx is recorded
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
 # half.

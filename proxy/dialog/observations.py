@@ -146,7 +146,7 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     timestamp = dialog.bye_received_ms or store.wall_ms, store.clock_step_ms()
     if event == DialogEvent.ACK and store.peer_replication_state() != PEERS_IN_SYNC:
-        # the 2xx has passed the peer
+        # the 2xx went through the peer, so both nodes are handling calls
         PeerSyncTimes(store.table).record_split_brain_evidence(store.wall_ms)
     ended_dialog = apply_or_defer_unmatched_message(
         store, UnmatchedMessage(event, *parties, *timestamp, cseq, status)
@@ -219,7 +219,8 @@ def _store_unmatched_message(store: DialogStore, unmatched: UnmatchedMessage) ->
         unmatched.clock_step_ms
     )
     with suppress(ShmError):
-        # It is due at once. If the key exists, the first of several retransmissions is kept.
+        # The record is due at once. If the key exists, the first of several retransmissions is
+        # kept.
         table.commit(unmatched.key, 0, store.with_new_version(draft, 0), 0, 0)
         if unmatched.dialog_event != DialogEvent.BYE:
             PeerSyncTimes(table).record_split_brain_evidence(store.wall_ms)
@@ -435,7 +436,7 @@ def _proves_missed_answer(payload: bytes, unmatched: UnmatchedMessage) -> bool:
     """
     if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
         return False  # it may have ended an early dialog
-    if get_u64(payload, at.ANSWERED_MS_OFFSET):  # by voicemail, for example
+    if get_u64(payload, at.ANSWERED_MS_OFFSET):  # another callee, such as voicemail, has answered
         return unmatched.dialog_event == DialogEvent.ACK and _is_message_older_than(
             unmatched, payload, at.ANSWERED_MS_OFFSET, CLOCK_STEP_AT_ANSWER_FIELD
         )
@@ -450,7 +451,8 @@ def _with_missed_answer(
     This applies even if this node has already ended that leg.
     """
     draft, answered_ms = bytearray(payload), get_u64(payload, at.ANSWERED_MS_OFFSET)
-    if payload[leg_offset + at.LEG_STATE_OFFSET] == DialogState.DELETED:  # its BYE is applied again
+    # the leg's BYE is applied again
+    if payload[leg_offset + at.LEG_STATE_OFFSET] == DialogState.DELETED:
         draft[leg_offset + at.LEG_FLAGS_OFFSET] &= ~at.LEG_FLAG_BYE_SEEN
     is_ack = unmatched.dialog_event == DialogEvent.ACK
     if is_ack and unmatched.time_ms < answered_ms:

@@ -31,8 +31,8 @@ if not cython.compiled:
 STATE_DELETED = int(DialogState.DELETED)
 STATUS_REQUEST_TIMEOUT = 408
 BYE_END_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
-# ranks of an answer or an end
-CERTAINTY_NONE = 0  # no answer; an end that a node concluded while it received nothing at all
+# How certain an answer or an end is, in ascending order.
+CERTAINTY_NONE = 0  # no answer, or an end that a node inferred while it received no traffic
 CERTAINTY_INFERRED = 1  # also the rank of a call that has not ended
 CERTAINTY_OBSERVED = 2
 

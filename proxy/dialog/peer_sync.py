@@ -24,7 +24,8 @@ _LAST_SYNC_TIME_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 144
 _REPLICATED_UNTIL_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 152
 _PEER_SET_HASH_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 160
 _SPLIT_BRAIN_SEEN_AT_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 168
-SPLIT_BRAIN_WINDOW_MS: Final = 30_000  # a dead peer leaves a few such calls, but no new ones
+# A crashed peer leaves a few calls that look like split brain, but causes no new ones.
+SPLIT_BRAIN_WINDOW_MS: Final = 30_000
 # replication may have gone on this long after the last check
 OUTAGE_DETECTION_DELAY_MS: Final = 5_000
 

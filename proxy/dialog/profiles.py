@@ -73,9 +73,8 @@ class DialogProfiles:
         if not self.uses_gateway_quotas or not key.startswith(_GATEWAY_KEY_PREFIX):
             return table.join(key, did, dialog_hash, limit, now)
         profile_key = _GATEWAY_QUOTA_KEY_PREFIX + key
-        if not table.has_profile_entry(
-            profile_key
-        ):  # the gateway has no limit, or this node has no quota yet
+        # the gateway has no limit, or this node has no quota yet
+        if not table.has_profile_entry(profile_key):
             return limit == 0 and table.join(key, did, dialog_hash, 0, now)
         if not table.join(profile_key, did, dialog_hash, _QUOTA_ENCODING_BASE if limit else 0, now):
             return False

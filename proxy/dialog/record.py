@@ -401,7 +401,7 @@ def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
         if p[offset + LEG_STATE_OFFSET] != STATE_DELETED:
             draft[offset + LEG_STATE_OFFSET] = STATE_DELETED
-            # a peer with the 2xx needs the BYE's time
+            # keep the time of a BYE, because a peer that has seen the 2xx needs it
             if not p[offset + LEG_FLAGS_OFFSET] & LEG_FLAG_BYE_SEEN:
                 put_u64(p, offset + LEG_ENDED_MS_OFFSET, ended_ms)
                 put_u16(p, offset + LEG_END_REASON_OFFSET, reason)

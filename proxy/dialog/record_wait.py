@@ -13,7 +13,7 @@ from proxy.sip.message import Message
 
 # UDP retransmissions arrive after 0.5, 1.5, 3.5 and 7.5 seconds (RFC 3261 §17.1.1.2, §17.2.1).
 MAX_REPLICATION_WAIT_S: Final = 7.0
-MAX_WAITING_MESSAGES: Final = 1_000  # further messages are not noted, and do not wait
+MAX_WAITING_MESSAGES: Final = 1_000  # further messages are processed without waiting
 TRANSACTION_TIMEOUT_S: Final = 32.0
 
 

@@ -22,7 +22,8 @@ REJECTED_BAD_REQUEST: Final = b"request"
 REJECTED_INTERNAL_ERROR: Final = b"fault"
 REJECTED_BY_POLICY: Final = b"policy"
 REJECTED_FORBIDDEN_TARGET: Final = b"forbidden target"
-REJECTED_FORBIDDEN_REFER: Final = b"forbidden REFER"  # only in the history: it ends no call
+# appears only in the history, because it does not end a call
+REJECTED_FORBIDDEN_REFER: Final = b"forbidden REFER"
 
 REJECTION_SOURCES: Final = (
     *(

@@ -143,7 +143,7 @@ CSEQ_FIELD_OFFSETS_BY_DIRECTION = (
         LEG_CALLER_PREV_CSEQ_SHIFT_OFFSET,
     ),
 )
-# written with the 2xx
+# extension fields that are written together with the 2xx
 FIELDS_WRITTEN_WITH_2XX = (b"gateways", b"number", b"answered_by", b"branches")
 TOMBSTONE_FLAGS = FLAG_CDR_WRITE_STARTED | FLAG_CDR_WRITTEN
 

@@ -88,7 +88,7 @@ def _is_own_record_route(response: Message, first_header_index: int, did: bytes)
         find_byte(data, start, response.value_end[first_header_index], ord(">"))
         - ROUTE_SIGNATURE_PARAM_BYTES
     )
-    offset = start + 1  # flow tokens may stand between the dialog ID and the cookie
+    offset = start + 1  # flow tokens may lie between the dialog ID and the cookie
     return (
         offset < end and data[start] == ord("<") and DIALOG_ID_PARAMETER + did in data[offset:end]
     )

@@ -69,8 +69,8 @@ FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our fl
     1 << 17: at.FLAG_CANCEL_CROSSED_2XX,
 }
 FLAGS_SHARED_WITH_OPENSIPS: Final = sum(FLAG_BY_OPENSIPS_BIT.values())
-# OpenSIPS' flags for "started" and "SDP seen". Without them it looks for SDP in the response to a
-# BYE, for a call that it has just deleted.
+# OpenSIPS' flags for "started" and "SDP seen". Without them, OpenSIPS looks for SDP in the response
+# to a BYE, for a call that it has just deleted.
 OPENSIPS_REQUIRED_FLAGS: Final = 1 << 4 | 1 << 13 | 1 << 14
 KNOWN_OPENSIPS_FLAGS: Final = sum(FLAG_BY_OPENSIPS_BIT) | OPENSIPS_REQUIRED_FLAGS
 OPENSIPS_REINVITE_PING: Final = 1 << 11 | 1 << 12

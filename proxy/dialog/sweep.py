@@ -50,7 +50,8 @@ VERSION_CLOCK_TICKS_PER_SECOND = 1000 << 16
 # newer members are skipped, because their dialog may not be stored yet
 NEW_PROFILE_MEMBER_GRACE_S = 5
 STATUS_REQUEST_TIMEOUT = 408
-# After a wait for peers, two sweeps apply their ACKs and BYEs in any order. The third concludes.
+# After waiting for peers, two sweeps apply their ACKs and BYEs, which may be in any order. The
+# third sweep draws the conclusions.
 SWEEPS_AFTER_PEER_RESYNC = 3
 
 
@@ -68,12 +69,11 @@ class DialogSweep:
         self.tombstone_cursor = 0
         self.profile_group_cursor = 0
         self._peer_sync_times = PeerSyncTimes(tracker.store.table)
-        # sweeps begun since this node waited for a peer
+        # sweeps started since this node last waited for a peer
         self._sweeps_since_peer_sync = SWEEPS_AFTER_PEER_RESYNC
         self._has_seen_split_brain = False
-        self._unapplied_message_keys: set[bytes] = (
-            set()
-        )  # observations that the last sweep could not apply
+        # unmatched messages that the last sweep could not apply
+        self._unapplied_message_keys: set[bytes] = set()
 
     def on_live_dialog_timer(self, dialog: Dialog) -> None:
         """Handle an ongoing call whose timer has expired.

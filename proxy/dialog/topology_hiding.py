@@ -240,7 +240,7 @@ def build_hiding_contact(
     `call_info_param` is the URI parameter that identifies the call if there is no dialog record.
     """
     route = hiding.own_routes
-    if contains_text(route, b","):  # use the address that the recipient knows us by
+    if contains_text(route, b","):  # use the address under which the recipient knows this server
         route = split_commas(route)[0 if direction == TO_CALLER else -1]
     end = find_text(route, b";lr")
     if end < 0:

@@ -406,13 +406,13 @@ def record_after_bye_response(
         if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
             payload, CLOCK_STEP_AT_ANSWER_FIELD
         ):
-            ended_ms = bye_received_ms  # the clock was set back, which the duration allows for
+            ended_ms = bye_received_ms  # the clock was set back; the duration is corrected for that
         draft[leg_offset + LEG_STATE_OFFSET] = STATE_DELETED
         put_u64(q, leg_offset + LEG_ENDED_MS_OFFSET, ended_ms)
         put_u16(q, leg_offset + LEG_END_REASON_OFFSET, reason)
         if not _count_confirmed_legs(draft):
             mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
-            # a peer may have the response
+            # a peer may have received the response
             if status == STATUS_REQUEST_TIMEOUT and store.rules.replicated:
                 put_u32(q, FLAGS_OFFSET, get_u32(q, FLAGS_OFFSET) | FLAG_END_INFERRED)
         elif get_u32(q, NEXT_CHECK_TIME_OFFSET) > store.wall + ACK_TIMEOUT_S:

@@ -31,11 +31,12 @@ SELECTION_ORDERS_BY_NAME = {
 }
 ORDER_BY_KEY_HASH = 3  # the same key always selects the same gateway
 
+# C constants for compiled code
 _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY_HASH = (
     ORDER_BY_WEIGHT,
     ORDER_AS_LISTED,
     ORDER_BY_KEY_HASH,
-)  # C constants for compiled code
+)
 _HASH_TO_UNIT_INTERVAL = 1.0 / (1 << 53)
 _NO_PRIORITY = 1 << 30  # a value above every real priority
 _MAX_GATEWAYS_COMPARED = 4  # up to this many gateways, all are compared by free capacity

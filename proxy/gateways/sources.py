@@ -11,7 +11,7 @@ from proxy.limits.source import Network
 from proxy.sip.address import Address
 
 ANY_LISTENER_OR_PORT: Final = None  # wildcard for our listener or the gateway's port
-# under which all gateways of a host are indexed
+# the key under which all gateways of a host are indexed
 ANY_LISTENER_AND_PORT_KEY: Final = (ANY_LISTENER_OR_PORT, ANY_LISTENER_OR_PORT)
 MAX_CACHED_HOSTS: Final = 65_536
 ListenerAndPort = tuple[bytes | None, int | None]

@@ -39,7 +39,8 @@ VERDICT_REJECT: Final = 1  # with a 503
 VERDICT_DROP: Final = 2  # the request is stale, or there is no capacity to respond
 
 CONTROLLER_UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
-INTEGRAL_GAIN: Final = 12.5  # change of the shed fraction per second and second of excess delay
+# change of the shed fraction per second, for each second of excess delay
+INTEGRAL_GAIN: Final = 12.5
 PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
 # shed fraction factor after an interval without a queue, as in PIE
 SHED_FRACTION_DECAY: Final = 0.93
@@ -127,7 +128,7 @@ class LoadShedder:
         self.is_shedding = False  # True if requests may be shed now
         self.is_too_old_to_serve = self.is_too_old_to_reject = False  # for the current message
         self.oldest_arrival_to_serve_ns = self.oldest_arrival_to_reject_ns = 0
-        self.standing_queue_delay_s = 0.0  # standing queue delay in seconds
+        self.standing_queue_delay_s = 0.0
         self.shed_request_count = 0  # since the last controller update
         self._min_queue_delay_s = INFINITE_DELAY_S
         self._previous_min_queue_delay_s = 0.0

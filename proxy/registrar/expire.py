@@ -21,7 +21,7 @@ class BindingExpiryCutoffs(NamedTuple):
     removed bindings) to delete.
     """
 
-    local_node_id: int  # this node's ID
+    local_node_id: int
     now: int  # Unix time
     replica_expiry_grace_s: int  # bindings registered on other nodes expire this many seconds later
     tombstone_cutoff: int  # tombstones with lower versions can be dropped

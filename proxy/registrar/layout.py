@@ -59,18 +59,19 @@ TOMBSTONE_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never loo
 MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 
 # Extension fields. A new one needs only a name here and code that sets it.
-# Unix time since which the contact has been continuously registered
+# Unix time since which the contact has been registered without interruption
 REGISTERED_SINCE_FIELD: Final = b"since"
 PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.py)
 # hosts that the REGISTER passed (provenance.py)
 REGISTER_SOURCE_HOSTS_FIELD: Final = b"registered_from"
 
-# Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it
-# leads to where the user agent was seen. All others are checked by proxy/features/toll_fraud.
+# Values of `Target.provenance`, which says who supplied a target's URI. It is 0 if the policy or
+# the operator did, or if the URI leads to where the user agent was seen. proxy/features/toll_fraud
+# checks all other targets.
 URI_FROM_REGISTRATION: Final = 1  # the Contact or Path of a REGISTER
 URI_FROM_REDIRECT_OR_REFER: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
 # Request-URI and Route of an in-dialog request with our signed Route
 URI_FROM_SIGNED_ROUTE: Final = 4
-# those of a request that has a To tag but not our signed Route
+# Request-URI and Route of a request that has a To tag but not our signed Route
 URI_FROM_UNSIGNED_ROUTE: Final = 8
 URI_DENIED_AS_TOLL_FRAUD: Final = 16  # added when the check has failed

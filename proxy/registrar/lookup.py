@@ -42,7 +42,7 @@ if not cython.compiled:
     from proxy.shm.named_values import count_valid_pairs
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
-# as a later field, with its lengths
+# the smallest size of that extension field, including its length fields
 MIN_SOURCE_HOSTS_FIELD_BYTES = len(REGISTER_SOURCE_HOSTS_FIELD) + 4
 UNRESPONSIVE_CONTACT_Q_VALUE = -1  # a contact that fails its NAT pings is tried last
 
@@ -80,8 +80,9 @@ class Target:
     headers: bytes
     removed_headers: tuple[bytes, ...] | None
     push_client: PushablePhone | None
-    aor: bytes  # of the binding; empty for any other target
-    registered_from: bytes  # the hosts that its REGISTER passed, unless it leads back to its source
+    aor: bytes  # the binding's AoR; empty for any other target
+    # the hosts that its REGISTER passed; empty if the target leads back to the source
+    registered_from: bytes
     provenance: int  # who supplied the URI (layout.py)
 
     def __repr__(self) -> str:

@@ -15,7 +15,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
 MAX_EXTRA_VIA_HOSTS = 3
-MAX_HOST_BYTES = 45  # of the longest IPv6 address
+MAX_HOST_BYTES = 45  # length of the longest IPv6 address
 
 
 def register_via_hosts(request: Message, source: Address) -> bytes:

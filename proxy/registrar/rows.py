@@ -35,7 +35,7 @@ ALL_METHODS: Final = 0xFFFF_FFFF
 KV_STORE_PREFIX: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
 HEX_DIGITS: Final = "0123456789abcdefABCDEF"
 MAX_TIMESTAMP: Final = 0xFFFF_FFFF
-VERSION_CLOCK_TICKS_PER_SECOND: Final = 1_000 << 16  # of the hybrid clock
+VERSION_CLOCK_TICKS_PER_SECOND: Final = 1_000 << 16  # ticks of the hybrid logical clock
 DEFAULT_CALL_ID: Final = "Default-Call-ID"
 COLUMN_WIDTHS: Final = {
     "username": 64,
@@ -75,7 +75,8 @@ def location_row(
         kv_items["_q"] = str(binding.q)
     if binding.reg_id:
         kv_items["_ri"] = str(binding.reg_id)
-    # always set: OpenSIPS moves it first, which `read_kv_store_version` detects
+    # Always set. If OpenSIPS rewrites the row, it moves this key to the front, which
+    # `read_kv_store_version` detects.
     kv_items["_on"] = str(binding.origin)
     if binding.flags >> FIRST_OPERATOR_FLAG_BIT:
         kv_items[SIPHERD_FLAGS_KV_KEY] = str(binding.flags)
@@ -233,9 +234,8 @@ class LocationRowReader:
         binding.origin = _int_from_column(kv_items.get("_on"), 0xFFFF)
         binding.q = _parse_q(row["q"], kv_items)
         binding.flags = _int_from_column(kv_items.get(SIPHERD_FLAGS_KV_KEY), 0xFFFF)
-        if (
-            "_v" in kv_items and SIPHERD_FLAGS_KV_KEY not in kv_items
-        ):  # 0.1.0 stored them in OpenSIPS' column
+        # version 0.1.0 stored our flags in OpenSIPS' column
+        if "_v" in kv_items and SIPHERD_FLAGS_KV_KEY not in kv_items:
             binding.flags = _int_from_column(row["flags"], 0x7FFF) << FIRST_OPERATOR_FLAG_BIT
         binding.flags &= ~TOMBSTONE_FLAG  # a contact row is never a tombstone
         received = _bytes_from_column("received", row, kv_items)

@@ -247,9 +247,8 @@ class Registrar:
         if not update.needs_write:
             return _make_200_ok_result(registration, payload, count)
         if payload is None and not update.has_changes and has_excess_tombstones(self.table):
-            return _make_200_ok_result(
-                registration, None, 0
-            )  # no room for a tombstone of a binding that only other nodes may have
+            # no space for the tombstone of a binding that only other nodes may have
+            return _make_200_ok_result(registration, None, 0)
         version = self.version_clock.next_version(registration.now_ms, _highest_version(stored))
         for binding in update.changed_bindings:
             binding.version = version

@@ -17,7 +17,7 @@ from proxy.shm.layout import TOMBSTONE_GAUGE_VALUE
 from proxy.shm.table import SharedHashTable
 
 MAX_TOMBSTONE_SPACE_DIVISOR = 4  # tombstone-only records may fill 1/4 of the table
-RESERVED_SPACE_DIVISOR = 16  # and none may remain once the last 1/16 is in use
+RESERVED_SPACE_DIVISOR = 16  # no such record may remain once the last 1/16 is in use
 
 
 def has_excess_tombstones(table: SharedHashTable) -> bool:
@@ -49,9 +49,8 @@ class TombstoneCollector:
         self.deleted_unreplicated_count = 0  # deleted tombstones that some node may lack
         self._scan_cursor = 0
         self._delete_below_version = 0  # tombstones with lower versions are deleted
-        self._scanned_versions: list[
-            int
-        ] = []  # versions of the tombstones kept in the current scan
+        # versions of the tombstones kept in the current scan
+        self._scanned_versions: list[int] = []
 
     @property
     def is_scanning(self) -> bool:

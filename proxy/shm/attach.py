@@ -223,7 +223,8 @@ def _sweep_unlinked_slots(
             ):
                 bucket = table.arena.u32(offset + _SLOT_HASH_OFFSET) & table.bucket_mask
                 if damaged_buckets[bucket] and _relink_record(table, offset, bucket):
-                    if damaged_buckets[bucket] > 1:  # offsets only a loss in the same bucket
+                    # count it only against a record lost from the same bucket
+                    if damaged_buckets[bucket] > 1:
                         damaged_buckets[bucket] -= 1
                         adopted += 1
                 else:

@@ -51,7 +51,7 @@ MAX_RING_READERS = 4
 ENTRY_NOT_YET_WRITTEN = 0  # no entry yet
 ENTRY_RECORD_CHANGED = 1  # the key of a changed record
 ENTRY_LOCK_STRIPE_CHANGED = 2  # a stripe number: any of its records may have changed
-ENTRY_SKIPPED = 3  # a skipped or continuation unit
+ENTRY_SKIPPED = 3  # a skipped slot, or the continuation of a long key
 ENTRY_OVERWRITTEN = 4  # the entry has been overwritten
 
 _RING_HEAD_OFFSET = layout.HEADER_BYTES
@@ -91,7 +91,7 @@ class ChangeRing:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.table = 0  # result of the last `read`
+        self.table = 0  # set by the last `read_entry`
         self.key = b""
         self.next_position = 0
         self.last_appended_position = 0  # position after this process's last entry
@@ -108,7 +108,8 @@ class ChangeRing:
         total = _RING_DATA_OFFSET + units * _RING_SLOT_BYTES
         arena = layout.allocate_shared_file(path, total)
         arena.cache_as_single_pages()
-        arena.put_u64(_RING_HEAD_OFFSET, units)  # puts never-written units before every position
+        # start at the second lap, so that unwritten slots precede every position
+        arena.put_u64(_RING_HEAD_OFFSET, units)
         layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (units,))
         return ChangeRing(arena)
 
@@ -152,13 +153,14 @@ class ChangeRing:
                 self.arena.put(offset + _ENTRY_KEY_OFFSET, key)
             else:
                 self._write_long_key(position, key)
+            # commit point
             if slot_header >> _RING_SLOT_STATE_BITS < position and self.arena.compare_swap_u64(
                 offset, slot_header, position << _RING_SLOT_STATE_BITS | _RING_SLOT_PUBLISHED
-            ):  # commit point
+            ):
                 self.last_appended_position = position + slot_count
                 return position + slot_count
             if self.arena.u64(_RING_HEAD_OFFSET) > position + self.ring_slot_count:
-                break  # stalled for a whole lap; may have overwritten other entries
+                break  # this writer stalled for a whole lap and may have overwritten other entries
         return self._record_lost_change()
 
     def _write_long_key(self, position: int, key: bytes) -> int:

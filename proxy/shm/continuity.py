@@ -11,9 +11,8 @@ from typing import Final
 from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
 
-_LOSSLESS_SINCE_S_OFFSET: Final = (
-    layout.KIND_SPECIFIC_HEADER_OFFSET + 40
-)  # rounded up to seconds, for older versions
+# rounded up to seconds, for older versions
+_LOSSLESS_SINCE_S_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 40
 _SHUTDOWN_TOKEN_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 48
 _SHUTDOWN_TIME_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 56
 _LOSSLESS_SINCE_MS_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET + 80

@@ -46,7 +46,7 @@ class FloodGuard:
         self.on_limit_exceeded = on_limit_exceeded
         self.is_emergency_call = is_emergency_call
         self.emergency_call_check_ms = self.emergency_call_second = 0
-        # counts for that millisecond and that second
+        # counts for the current millisecond and second
         self.emergency_call_checks_this_ms = self.emergency_calls_this_second = 0
         self.now_ms = 0
 

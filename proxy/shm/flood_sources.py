@@ -143,9 +143,8 @@ class FloodSourceTable:
         ban = self.arena.u64(victim_offset + _BAN_EXPIRY_OFFSET)
         evicted = self.arena.u64(victim_offset)
         if evicted != source:  # otherwise another process just added it and may have banned it
-            self.arena.compare_swap_u64(
-                victim_offset + _BAN_EXPIRY_OFFSET, ban, 0
-            )  # keeps a newer ban
+            # keeps a newer ban
+            self.arena.compare_swap_u64(victim_offset + _BAN_EXPIRY_OFFSET, ban, 0)
             self.arena.put_u64(victim_offset + _DATAGRAM_COUNT_OFFSET, 0)
         if self.arena.compare_swap_u64(victim_offset, evicted, source):
             self._increment_datagram_count(victim_offset, interval_number)
@@ -219,9 +218,8 @@ class FloodSourceTable:
             self.arena.put_u64(
                 offset + _BAN_EXPIRY_OFFSET, until_ms << 16 | self._source_hash16(source)
             )
-            self.arena.put_u64(
-                offset + _DATAGRAM_COUNT_OFFSET, 0
-            )  # so the limit can trigger again in this time unit
+            # reset the count, so that the limit can trigger again in this interval
+            self.arena.put_u64(offset + _DATAGRAM_COUNT_OFFSET, 0)
         return offset != 0
 
     def insert_and_ban(self, source: int, until_ms: int, now_ms: int) -> bool:

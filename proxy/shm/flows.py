@@ -17,7 +17,7 @@ FILE_LAYOUT: Final = (
     "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, "
     "u16 length, sockaddr"
 )
-MAX_FLOWS_PER_PROCESS: Final = 1 << 17  # per process
+MAX_FLOWS_PER_PROCESS: Final = 1 << 17
 STREAMS_PROCESS_STOPPED: Final = 0  # process state: not running
 STREAMS_PROCESS_ACCEPTING: Final = 1
 

@@ -19,12 +19,10 @@ FILE_LAYOUT = (
     "28 x u64 code at bit 48, count; registration cseq u32, sent until u64"
 )
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_SNAPSHOT_GENERATION_OFFSET = (
-    layout.KIND_SPECIFIC_HEADER_OFFSET
-)  # generation of the current gateway snapshot file
-_DB_LOAD_ATTEMPTS_OFFSET = (
-    layout.KIND_SPECIFIC_HEADER_OFFSET + 8
-)  # database load attempts, successful or not
+# generation of the current gateway snapshot file
+_SNAPSHOT_GENERATION_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET
+# database load attempts, successful or not
+_DB_LOAD_ATTEMPTS_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 8
 # 1 while a database load is in progress
 _IS_LOADING_FROM_DB_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET + 16
 _LOCK_OFFSET = layout.HEADER_BYTES
@@ -70,7 +68,7 @@ POST_DIAL_DELAY_MS_COUNTER = 3  # total post-dial delay of those calls
 OVER_CALL_LIMIT_COUNTER = 4  # calls not sent because of the concurrent call limit
 OVER_CPS_LIMIT_COUNTER = 5  # calls not sent because of the CPS limit
 RESPONSE_TIMEOUTS_COUNTER = 6  # attempts without any response
-OTHER_STATUS_FAILURES_COUNTER = 7  # failures whose status code got no counter cell
+OTHER_STATUS_FAILURES_COUNTER = 7  # failures whose status code has no counter of its own
 
 # C-level copies for the compiled module; these are not visible to other modules.
 _IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _NEXT_TRIAL_CALL_AT_OFFSET = (
@@ -216,7 +214,7 @@ class GatewayTable:
         self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, 0)
         self.arena.put_u32(offset + _NAME_HASH_OFFSET, hash32)
         self.arena.zero(offset + _LAST_USE_TIME_OFFSET, _ROW_BYTES - _LAST_USE_TIME_OFFSET)
-        # or the row would be the next to be reused
+        # mark it as used, or the row would be the next to be reused
         self.arena.put_u32(offset + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
         self.arena.put(offset + _NAME_OFFSET, name)
         self.arena.put_u32(offset + _NAME_LENGTH_OFFSET, len(name))  # commit point

@@ -58,7 +58,7 @@ class ProfileCountTracker:
 
     def __init__(self, table: ProfileTable) -> None:
         self.table = table
-        # generation, count
+        # generation and dialog count of each profile entry
         self.previous_dialog_counts = bytearray(8 * table.profile_entry_capacity)
         self.profile_key_by_group: dict[int, bytes] = {}  # keys of the groups that had members
         self.used_profile_group_count = 0  # groups in use, with local or remote members

@@ -34,13 +34,13 @@ TIME_STRUCT: Final = Struct("<8xQ8xI")
 OCCURRENCE_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
 REPEAT_DURATION_OFFSET: Final = EVENT_HEADER_BYTES + 24
 MAX_TEXT_BYTES: Final = history_codec.MAX_TEXT_BYTES
-MAX_NUMBER_DIGITS: Final = 15  # digits
+MAX_NUMBER_DIGITS: Final = 15
 DIGITS: Final = b"0123456789"
 SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
 DUPLICATE_SEARCH_DEPTH: Final = 16  # recent events of a user that are checked for duplicates
 REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
-# A repeated call replaces the stored event, so that this has the newest Call-ID. After this many
-# repeats, calls that follow each other within CALL_FLOOD_MAX_GAP_MS only increase the count.
+# A repeated call replaces the stored event, so that the event has the newest Call-ID. After this
+# many repeats, calls that follow each other within CALL_FLOOD_MAX_GAP_MS only increase the count.
 CALL_FLOOD_REPEAT_THRESHOLD: Final = 10
 CALL_FLOOD_MAX_GAP_MS: Final = 2_000
 
@@ -70,9 +70,9 @@ class EventCategory(IntEnum):
     GATEWAY_CALLS = GATEWAY_CALLS_CATEGORY  # calls routed through a gateway
 
 
-# busy, cancelled, declined …
+# Statuses that do not count as failures, such as busy, cancelled and declined.
 NON_FAILURE_STATUS_CODES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))
-# … unless one of our own limits caused them
+# Those statuses do count as failures if one of our own limits caused them.
 LIMIT_REJECTION_PREFIXES: Final = (b"limit ", b"pipe ")
 FAILURE_EVENT_KINDS: Final = {
     EventKind.REFUSED,
@@ -99,7 +99,7 @@ class HistoryEvent(NamedTuple):
     gateways: bytes = b""
     number: bytes = b""  # the number as it was sent
     code: int = 0
-    duration_ms: int = 0  # of an answered call or a ban
+    duration_ms: int = 0  # duration of an answered call or a ban
     occurrences: int = 1  # 0 if a later repeat has replaced this event
     repeat_span_s: int = 0  # seconds from the first occurrence to the last
     node: int = 0

@@ -59,7 +59,7 @@ _TEXT_LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the t
 ) = 0, 1, 2, 3, 6, 9, 10, 11
 _MAX_U32 = 0xFFFFFFFF
 _STATUS_OK = 200
-_DUPLICATE_SEARCH_DEPTH = 4  # events of a Call-ID's bucket that are checked for a duplicate
+_DUPLICATE_SEARCH_DEPTH = 4  # how many events of a Call-ID's bucket are checked for a duplicate
 _COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS_SIGN, _AT_SIGN = list(b":[]+@")
 
 

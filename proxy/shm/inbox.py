@@ -235,9 +235,8 @@ class Inbox:
             self.arena.mark_consistent(_LOCK_OFFSET)
         if self.arena.u64(_RING_HEAD_OFFSET) == tail:
             offset = tail & (self.size - 1)
-            self.arena.put_u32(
-                _RING_DATA_OFFSET + offset, _RING_WRAP_MARKER
-            )  # for a successor that finds the tail here
+            # if this process crashes now, its successor finds this marker at the tail
+            self.arena.put_u32(_RING_DATA_OFFSET + offset, _RING_WRAP_MARKER)
             tail += self.size - offset
             self.arena.put_u64(_RING_HEAD_OFFSET, tail)
             self.arena.put_u64(_RING_TAIL_OFFSET, tail)
@@ -298,7 +297,6 @@ class Inbox:
     @property
     def used_bytes(self) -> int:
         """The number of bytes queued in the ring."""
-        tail = self.arena.u64(
-            _RING_TAIL_OFFSET
-        )  # read first, or it could overtake the head that was read
+        # read the tail first, or it could be ahead of the head that was read
+        tail = self.arena.u64(_RING_TAIL_OFFSET)
         return self.arena.u64(_RING_HEAD_OFFSET) - tail

@@ -72,11 +72,11 @@ SLOT_STATE_FREE: Final = 0  # zero, so that the slots of a new page are free
 SLOT_STATE_CLAIMED: Final = 0x434C4149
 SLOT_STATE_LIVE: Final = 0x4C495645
 
-TOMBSTONE_GAUGE_VALUE: Final = 1 << 24  # units of a location record that has only tombstones
+TOMBSTONE_GAUGE_VALUE: Final = 1 << 24  # gauge value of a location record that has only tombstones
 
 SLOT_REF_TO_OFFSET_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536
-FREE_LISTS_PER_SIZE_CLASS: Final = 4  # free lists per size class
+FREE_LISTS_PER_SIZE_CLASS: Final = 4
 MAX_CHAIN_LENGTH: Final = 4_096
 
 SLOT_SIZES: Final = tuple(

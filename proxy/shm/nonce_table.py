@@ -37,7 +37,7 @@ SLOTS_PER_BUCKET = 10
 NONCE_ACCEPTED = 0
 NONCE_REPLAYED = 1
 NONCE_TOO_OLD = 2
-NONCE_ACCEPTED_WITH_EVICTION = 3  # accepted, and a valid nonce of the same set was evicted
+NONCE_ACCEPTED_WITH_EVICTION = 3  # accepted, and a valid nonce in the same bucket was evicted
 RETRANSMISSION_WINDOW_S = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
 
 _BUCKETS_OFFSET = layout.HEADER_BYTES
@@ -52,13 +52,13 @@ _ISSUE_TIME_OFFSET = 8
 _HIGHEST_NC_OFFSET = 16
 _LAST_USE_TIME_OFFSET = 20
 _USED_NC_BITMAP_OFFSET = 24  # bit n: nc - 1 - n was seen
-_REQUEST_HASH_OFFSET = 32  # hash of the whole request that used `highest_nonce_count`
+_REQUEST_HASH_OFFSET = 32  # hash of the whole request that used the highest nonce count
 # creation time of the table, in the header
 _CREATION_TIME_OFFSET = layout.KIND_SPECIFIC_HEADER_OFFSET
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _U64_ONE = 1
-_MAX_CLOCK_SKEW_S = 12  # a nonce that a peer node has issued further ahead is rejected as stale
+_MAX_CLOCK_SKEW_S = 12  # a peer's nonce that is dated further ahead than this is rejected as stale
 _TYPICAL_NONCE_USE_DELAY_S = 2  # a nonce is usually used within this time after it was issued
 _RETRANSMISSION_WINDOW_S = RETRANSMISSION_WINDOW_S
 _NONCE_ACCEPTED = NONCE_ACCEPTED
@@ -217,7 +217,7 @@ class NonceTable:
         self.created_ms = self.arena.u64(_CREATION_TIME_OFFSET)
         return self.created_ms
 
-    # -- internals, called with the set's lock held ------------------------------------------------
+    # -- internals, called with the bucket's lock held ---------------------------------------------
 
     def _bucket_offset_for_serial(self, serial: int) -> int:
         return _BUCKETS_OFFSET + (serial & self.bucket_index_mask) * _BUCKET_BYTES
@@ -302,13 +302,11 @@ class NonceTable:
             old_issued_ms = self.arena.u64(offset + _ISSUE_TIME_OFFSET)
             if old_issued_ms >= issued_ms:  # the new nonce would be the one evicted
                 return _NONCE_TOO_OLD
-            self.arena.put_u64(
-                bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET, old_issued_ms
-            )  # always later than the previous value
+            # always later than the previous value
+            self.arena.put_u64(bucket_offset + _NEWEST_EVICTED_ISSUE_TIME_OFFSET, old_issued_ms)
             self.arena.put_u64(offset, 0)  # evicts the old nonce
-            is_eviction = (
-                old_issued_ms + self.lifetime_ms > now_s * 1000
-            )  # an expired nonce does not count
+            # an expired nonce does not count
+            is_eviction = old_issued_ms + self.lifetime_ms > now_s * 1000
             if is_eviction:
                 self.arena.put_u64(
                     bucket_offset + _EVICTION_COUNT_OFFSET,

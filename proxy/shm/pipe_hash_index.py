@@ -33,7 +33,7 @@ class RateLimitHashIndex:
         must step over. Clearing the markers keeps failed lookups short. A marker stays if a lookup
         of an existing pipe passes through it. No entry moves, so concurrent lookups still succeed.
         """
-        tags_on_path = 0  # tags, from `index` backwards, that are on a probe path
+        tags_on_path = 0  # index entries, from `index` backwards, that are on a probe path
         for step in range(1, self._index_mask + 1):
             offset = (index + step) & self._index_mask
             if self._arena.u64(_HASH_INDEX_OFFSET + 8 * offset) == 0:

@@ -37,7 +37,7 @@ from proxy.shm import layout
 
 FILE_KIND: Final = b"pipes"
 
-# Header words.
+# Header fields.
 # u64 CPU load, in hundredths of a percent
 CPU_LOAD_OFFSET: Final = layout.KIND_SPECIFIC_HEADER_OFFSET
 RECEIVE_QUEUE_BYTES_OFFSET: Final = CPU_LOAD_OFFSET + 8  # u64 bytes waiting in receive queues

@@ -36,7 +36,7 @@ _PENDING_OP_ENTRY_OFFSET = layout.LOCK_BYTES + 4
 _PENDING_OP_MEMBER_SLOT_OFFSET = layout.LOCK_BYTES + 8
 _PENDING_OP_OLD_COUNT_OFFSET = layout.LOCK_BYTES + 12
 _OP_ADD_DIALOG, _OP_REMOVE_DIALOG = 1, 2
-# Layout of a group: its key and the counts reported by peer nodes.
+# Layout of a profile entry: its key and the counts reported by peer nodes.
 _PROFILE_ENTRY_BYTES = 256
 _ENTRY_GENERATION_OFFSET = 0
 _DIALOG_COUNT_OFFSET = 4
@@ -45,17 +45,17 @@ _PROFILE_KEY_OFFSET = 16
 _PEER_DIALOG_COUNTS_OFFSET = 144
 _PEER_SLOT_BYTES = 16
 _MAX_PROFILE_KEY_BYTES = bounds.MAX_PROFILE_KEY_BYTES
-_MEMBER_SLOT_BYTES = 32  # size of a member slot
+_MEMBER_SLOT_BYTES = 32
 _MEMBER_ENTRY_NUMBER_OFFSET = 0
 _DIALOG_JOIN_TIME_OFFSET = 4
 _DIALOG_HASH_OFFSET = 8
 _DIALOG_ID_OFFSET = 16
 _MEMBER_SLOT_RESERVED_BIT = 0x80000000
-_MAX_ENTRY_HASH_PROBES = 256  # slots probed for a group, starting at its hash
+_MAX_ENTRY_HASH_PROBES = 256  # slots probed for a profile entry, starting at its hash
 _MAX_MEMBER_SLOT_PROBES = 128
 _MAX_SLOTS_SCANNED_PER_RESULT = 50  # slots that `scan_members` scans per requested member
 NO_PROFILE_ENTRY = -1
-# Exported for `ProfileCountTracker`, which scans all groups.
+# Exported for `ProfileCountTracker`, which scans all profile entries.
 ENTRY_HASH_INDEX_OFFSET = _ENTRY_HASH_INDEX_OFFSET
 PROFILE_ENTRY_BYTES = _PROFILE_ENTRY_BYTES
 ENTRY_GENERATION_OFFSET = _ENTRY_GENERATION_OFFSET
@@ -366,7 +366,7 @@ class ProfileTable:
             self.arena.u32(_ENTRY_HASH_INDEX_OFFSET + 4 * entry_index)
         )
         try:
-            # A live claimer would hold this lock. If the group was reassigned, the claimer is dead
+            # A live writer would hold this lock. If the entry was reassigned, the writer is dead
             # too.
             if self.arena.u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET) == owner:
                 self.arena.put_u32(offset + _MEMBER_ENTRY_NUMBER_OFFSET, 0)
@@ -455,9 +455,10 @@ class ProfileTable:
         # at least 1, even if the count is corrupt
         count = max(self.arena.u32(entry_offset + _DIALOG_COUNT_OFFSET), 1)
         self._record_pending_op(stripe_offset, _OP_REMOVE_DIALOG, entry_index, member, count)
+        # commit point
         self.arena.put_u32(
             self.member_slots_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_ENTRY_NUMBER_OFFSET, 0
-        )  # commit point
+        )
         self.arena.put_u32(entry_offset + _DIALOG_COUNT_OFFSET, count - 1)
         self.arena.put_u32(stripe_offset + _PENDING_OP_CODE_OFFSET, 0)
         if count == 1:

@@ -235,9 +235,8 @@ def _check_hash_chain(
         if not table.is_valid_record(offset, bucket):
             errors.append(f"bucket {bucket}: the record at {offset} is damaged")
             break
-        if (
-            steps > _MAX_CHAIN_LENGTH
-        ):  # a valid record is only in its own bucket, so this is a cycle
+        # a valid record is only in its own bucket, so this is a cycle
+        if steps > _MAX_CHAIN_LENGTH:
             errors.append(f"bucket {bucket}: its chain has a loop")
             break
         steps += 1

@@ -345,7 +345,8 @@ class SlabAllocator:
             if self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_FREE:
                 return False
             slot_generation = self.arena.u32(offset + _SLOT_GENERATION_OFFSET)
-            if slot_generation > generation:  # stamps must not repeat after the page is reused
+            # commit stamps must not repeat after the page is reused
+            if slot_generation > generation:
                 generation = slot_generation
             offset += size
         self.arena.put_u32(self.initial_slot_generation_offset, generation)

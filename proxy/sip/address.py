@@ -106,9 +106,8 @@ def parse_address(host: bytes, port: int) -> Address:
         raise ValueError(f"{host!r} is not an IP address")
     try:
         if b":" in text:
-            raw = _ipv6_sockaddr(
-                text.replace(b":::", b"::").decode("ascii"), port
-            )  # RFC 5118 §4.10
+            # RFC 5118 §4.10
+            raw = _ipv6_sockaddr(text.replace(b":::", b"::").decode("ascii"), port)
         else:
             raw = _ipv4_sockaddr(text, port)
     except (AddressValueError, UnicodeDecodeError) as error:

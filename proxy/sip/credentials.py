@@ -32,7 +32,7 @@ _ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
 _RESPONSE_HEX_LENGTHS = RESPONSE_HEX_LENGTHS
 _QOP_IDS = {b"auth": 1, b"auth-int": 2}
 
-# Indexes in `found` of the parameters that are read.
+# Indexes in `param_values` of the parameters that are read.
 (
     _USERNAME_PARAM_INDEX,
     _REALM_PARAM_INDEX,

@@ -74,7 +74,7 @@ def build_response(
     copied_bits = _HEADERS_COPIED_TO_RESPONSE_MASK
     copied_bits |= _RECORD_ROUTE_HEADER_BIT if record_route else 0
     copied_bits |= _TIMESTAMP_HEADER_BIT if status == 100 else 0
-    start, first_via = -1, True  # `start` is that of the pending range to copy
+    start, first_via = -1, True  # `start` is where the range that remains to be copied begins
     for index in range(request.header_count):
         line_id = request.header_id[index]
         if not (copied_bits >> line_id) & 1:
@@ -364,9 +364,8 @@ def build_forwarded_response(
     index = response.first_header_index(VIA)
     end = response.value_end[index]
     next_via_start = skip_lws(p, response.via_offsets[13], end)
-    while next_via_start < end and p[next_via_start] == ord(
-        ";"
-    ):  # skip an extra ";", which is not part of the value
+    # skip an extra ";", which is not part of the value
+    while next_via_start < end and p[next_via_start] == ord(";"):
         next_via_start = skip_lws(p, next_via_start + 1, end)
     message_edits = _reusable_message_edits
     message_edits.clear()

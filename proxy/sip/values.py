@@ -201,7 +201,8 @@ def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) ->
         offsets[19] = pos + 1
         offset = pos + 10
     elif pos + 8 <= end and word_at(data, pos - 4) >> 32 == _HIDING_TOKEN_PREFIX:
-        param_end = span_param(data, pos + 4, end, PARAM_CHARS)  # long, and needs no offsets
+        # the topology hiding token is long, and needs no offsets
+        param_end = span_param(data, pos + 4, end, PARAM_CHARS)
         return param_end if param_end > pos + 4 else -1
     else:
         return -1

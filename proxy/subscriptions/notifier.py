@@ -40,12 +40,12 @@ from proxy.subscriptions.user_calls import UserCallIndex
 
 MIN_NOTIFY_INTERVAL_S: Final = 1.0  # minimum interval between NOTIFYs to one watcher
 WATCHED_USER_RECHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
-MAX_USERS_CHECKED_PER_TICK: Final = 2_000  # users checked per tick
+MAX_USERS_CHECKED_PER_TICK: Final = 2_000
 # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
 MAX_NOTIFY_DELIVERY_S: Final = 64.0
 NOTIFY_RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
 LOST_CONNECTION_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
-MAX_CALL_PROBES_PER_TICK: Final = 200  # calls probed per tick
+MAX_CALL_PROBES_PER_TICK: Final = 200
 
 
 class NotifiedState(NamedTuple):
@@ -113,7 +113,7 @@ class Notifier:
         self._connected_phones_by_aor: dict[bytes, tuple[list[Target], bool]] = {}
         self._next_connection_check_at = 0.0
         self._watched_users: dict[bytes, WatchedUser] = {}
-        self._aor_by_phone_id: dict[bytes, bytes] = {}  # AoR by phone ID
+        self._aor_by_phone_id: dict[bytes, bytes] = {}
         # number of subscriptions per watcher
         self._subscription_count_by_watcher: Counter[bytes | None] = Counter()
         self._due_user_check_heap: list[tuple[float, bytes]] = []
@@ -285,9 +285,8 @@ class Notifier:
         ]
         if phones != old.phone_ids:
             for phone in old.phone_ids - phones:
-                if (
-                    self._aor_by_phone_id.get(phone) == aor
-                ):  # unless the phone now belongs to another user
+                # unless the phone now belongs to another user
+                if self._aor_by_phone_id.get(phone) == aor:
                     del self._aor_by_phone_id[phone]
             self._aor_by_phone_id.update(dict.fromkeys(phones, aor))
         if new.watchers != old.watchers:

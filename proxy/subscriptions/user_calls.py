@@ -112,10 +112,8 @@ class UserCallIndex:
         self._dialog_table = calls
         self._location_table = phones
         self._domains = domains
-        self._parties_by_call_key: dict[bytes, frozenset[bytes]] = {}  # parties by call key
-        self._call_keys_by_party: defaultdict[bytes, set[bytes]] = defaultdict(
-            set
-        )  # call keys by party
+        self._parties_by_call_key: dict[bytes, frozenset[bytes]] = {}
+        self._call_keys_by_party: defaultdict[bytes, set[bytes]] = defaultdict(set)
 
     def clear(self) -> None:
         """Empty the index."""

@@ -24,7 +24,7 @@ def _chunk_header(kind: int, size: int) -> bytes:
     return _CHUNK_HEADER_STRUCT.pack(0, kind, _CHUNK_HEADER_STRUCT.size + size)
 
 
-_AF_INET6: Final = 10  # AF_INET6, the first byte of the sockaddr
+_AF_INET6: Final = 10  # the first byte of the sockaddr
 _IPV4_FAMILY_CHUNK: Final = _chunk_header(1, 1) + b"\x02"
 _IPV6_FAMILY_CHUNK: Final = _chunk_header(1, 1) + b"\x0a"
 _UDP_PROTOCOL_CHUNK: Final = _chunk_header(2, 1) + b"\x11"

@@ -105,9 +105,9 @@ class TraceSelector:
     """
 
     def __init__(self, traces: Iterable[Trace]) -> None:
-        self.mask_of_unfiltered_traces = 0  # mask of the traces without a filter
+        self.mask_of_unfiltered_traces = 0
         self.filters: list[TraceFilter] = []
-        self.trace_mask_by_call_id_hash: dict[int, int] = {}  # trace mask by Call-ID hash
+        self.trace_mask_by_call_id_hash: dict[int, int] = {}
         for trace in traces:
             if trace.caller or trace.callee or trace.ip:
                 self.filters.append(TraceFilter(trace))

@@ -579,4 +579,4 @@ class TransactionLayer:
             user.on_transaction_released(transaction)
 
 
-OutboxEntry = tuple[bytes, Address, int, Transaction | None]  # an entry of the outbox
+OutboxEntry = tuple[bytes, Address, int, Transaction | None]

@@ -37,7 +37,7 @@ class TransactionEntry(TimerOwner):
 
     method: str
     key: bytes
-    key_hash: int  # the hash of the key
+    key_hash: int
     next_in_bucket: TransactionEntry | None
 
 

@@ -17,7 +17,8 @@ if not cython.compiled:
         """Prefetch the object at an index into the CPU cache. Does nothing in pure Python."""
 
 
-PREFETCH_DISTANCE = 4  # in timers; an owner has usually left the CPU cache when its timer fires
+# in timers; a timer's owner has usually left the CPU cache by the time it fires
+PREFETCH_DISTANCE = 4
 NO_DEADLINE = float("inf")
 TIMERS_PER_BLOCK = 128
 # A queue that has just fired may wait this share of its duration, to fire its next timers together.
@@ -59,7 +60,7 @@ class TimerQueue:
     def __init__(self, duration: float) -> None:
         self.duration = duration
         self.oldest_block = self.newest_block = TimerStorageBlock()
-        self.blocks_after_oldest: deque[TimerStorageBlock] = deque()  # those after `oldest_block`
+        self.blocks_after_oldest: deque[TimerStorageBlock] = deque()
         self.first_deadline = NO_DEADLINE
         self.batching_delay_s = min(duration * TIMER_BATCHING_DELAY_FRACTION, MAX_BATCHING_DELAY_S)
         self.last_fired_at = -NO_DEADLINE

@@ -9,7 +9,7 @@ class RecordCodec:
     """Base class for the per-table record operations that replication needs."""
 
     def __init__(self) -> None:
-        self.live_data_fingerprint = 0  # results of `RecordCodec.compute_fingerprints`
+        self.live_data_fingerprint = 0  # set by `compute_fingerprints`
         self.tombstone_fingerprint = 0
         # the last result of `merge_peer_record` has parts of both records
         self.last_merge_used_both_records = False

@@ -48,7 +48,7 @@ class Handlers:
             for item in self._registrations_of_kind("on_request")
             for method in item.methods_or_events
         }
-        if ANY_METHOD in by_method:  # these need entries of their own, which add Record-Route
+        if ANY_METHOD in by_method:  # these methods need their own entries, which add Record-Route
             by_method = dict.fromkeys(DIALOG_FORMING_METHODS, by_method[ANY_METHOD]) | by_method
         initial_handlers = {
             method: InitialRequestHandler(method, item.function, **item.options)

@@ -25,7 +25,8 @@ if TYPE_CHECKING:  # in place of `@overload`, which a compiled class does not su
 NewHeaders = Mapping[str, str] | Iterable[tuple[str, str]]
 _HEADER_ID_CACHE: dict[str, int] = {}
 _MAX_CACHED_HEADER_NAMES = 256
-_CONTROL_CHARS_TO_SPACE = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)  # unfolds a value
+# turns a folded header value into one line
+_CONTROL_CHARS_TO_SPACE = bytes.maketrans(bytes([*range(32), 127]), b" " * 33)
 
 
 @cython.no_gc
@@ -108,7 +109,7 @@ class Headers:
         """
         changes, encoded = self._writable_changes(), encode_text(name)
         header_line(name, value)  # an invalid value must not remove the existing lines
-        if self._message().named(encoded):  # added lines go above all received ones
+        if self._message().named(encoded):  # otherwise the new line would precede the received ones
             existing = self._values(encoded)
             changes.remove(encoded)
             for item in existing:

@@ -150,7 +150,7 @@ class RequestEditor(RequestFields):
         relay = self._request.relay_state
         if not relay.message.has(ROUTE) and not relay.remaining_routes:
             return
-        relay.get_loop_hash()  # it covers the Route as received
+        relay.get_loop_hash()  # compute it now, because it covers the Route as received
         relay.own_route_count = len(relay.message.values(ROUTE))
         relay.drops_last_route_value = False
         relay.remaining_routes = []
@@ -301,5 +301,5 @@ class RequestEditor(RequestFields):
         """
         dialog = None if self._request.fork is None else self._request._dialog()
         if dialog is not None and dialog.record().flags & FLAG_USES_MEDIA_RELAY:
-            return True  # the options of the first relay stay
+            return True  # the options of the first `relay()` still apply
         return self._request.anchor_media(caller, callee, networks, record, relay_set, codecs)

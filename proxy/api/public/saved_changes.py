@@ -49,7 +49,7 @@ class SavedChanges:
 
     def __init__(self) -> None:
         self._received_message: Message
-        self._message_with_policy_body: Message  # with the policy's body
+        self._message_with_policy_body: Message  # the message with the body that the policy has set
         self._request_uri: bytes
         self._added_header_lines: list[bytes]
         self._header_edits: tuple[tuple[int, bytes | None], ...]

@@ -12,7 +12,8 @@ cdef class ResultConvertingAwaitable:
 
 cdef class Server:
     cdef PolicyRunner _runner
-    cdef InternalRequest _request  # here, so that `Request` has the size that the free list serves
+    # Declared here to give `Request` the size of `Server`, which Cython's free list requires.
+    cdef InternalRequest _request
 
 @cython.locals(view=Server)
 cpdef Server wrap_server(PolicyRunner runner)

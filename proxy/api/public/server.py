@@ -135,7 +135,7 @@ class Server:
         """
         try:
             return bool(self._runner.worker.identity.serves_domain(encode_text(host.lower())))
-        except ValueError:  # it has a colon, but is no IPv6 address
+        except ValueError:  # it contains a colon but is not an IPv6 address
             return False
 
     def is_local_host(self, host: str) -> bool:

@@ -17,7 +17,7 @@ async def find_trusted_peer(request: Any) -> AddressRow | None:
     """Return the first row of the `trusted` table that matches a request's sender. The result is
     None if no row matches or the SQL query fails.
     """
-    if request.transferred_by is not None:  # its source address is that of another party
+    if request.transferred_by is not None:  # a transferred call has another party's source address
         return None
     host, transport = request.source.host, request.transport
     result = await request.sql_query(_SELECT_TRUSTED_PEERS_SQL, address=host)

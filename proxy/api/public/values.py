@@ -323,7 +323,8 @@ class Target:
     def __init__(
         self, uri: str | Uri, *, next_hop: str | Uri | None = None, socket: str | None = None
     ) -> None:
-        self._parsed_uri: InternalUri | None = checked_target_uri(uri)  # the last one parsed
+        # the most recently parsed URI
+        self._parsed_uri: InternalUri | None = checked_target_uri(uri)
         self._target: InternalTarget = target_for(
             self._parsed_uri.raw, checked_next_hop(next_hop), encode_text(socket or "")
         )

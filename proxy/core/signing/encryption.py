@@ -20,7 +20,8 @@ if not cython.compiled:
 
 MAC_BYTES = 8
 ZEROED_MAC_FIELD = bytes(MAC_BYTES)
-TOKEN_CACHE_SIZE = 16_384  # cached tokens; ringing calls get theirs back in responses
+# a ringing call's responses bring its tokens back, so the cache saves decrypting them
+TOKEN_CACHE_SIZE = 16_384
 # RFC 4648 §5: characters that are allowed in a URI parameter
 BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 URLSAFE_TO_STANDARD_BASE64 = bytes.maketrans(b"-_", b"+/")

@@ -140,7 +140,8 @@ class Signer:
     def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
         hasher = _shared_hasher
         hasher.reset_with_key(self.mac_key0, self.mac_key1, False)
-        hasher.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)  # an IP address
+        # `origin` is an IP address, so its length fits into 8 bits
+        hasher.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)
         hasher.add_number(suffix)
         hasher.add_bytes(branch)
         hasher.add_bytes(origin)

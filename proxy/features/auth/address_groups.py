@@ -22,7 +22,7 @@ ANY_PROTO = "any"
 _VALID_PROTO_VALUES = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
 _TRANSPORT_NAMES = tuple(name.decode() for name in TRANSPORT_NAMES)
 IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"  # the prefix of RFC 4291 §2.5.5.2
-ROWS_PER_LOAD_BATCH = 200  # some milliseconds
+ROWS_PER_LOAD_BATCH = 200  # takes a few milliseconds
 MAX_REPORTED_BAD_ROWS = 20  # at most this many invalid rows are reported individually
 
 DatabaseRow = Sequence[bytes | None]

@@ -611,7 +611,7 @@ async def authorize(
         worker.counters.add(AUTH_REPLAYS, 1)
         auth.challenge(request, as_registrar, realm, True)
         return None
-    # an anonymous caller has no address to own
+    # an anonymous caller has no AoR whose ownership could be checked
     local_only = as_registrar or not is_anonymous_uri(uri)
     is_foreign = check_user and local_only and not auth.is_uri_of_user(request, user, uri)
     if is_foreign and not await _require_alias_owner(request, auth, user, uri):

@@ -21,7 +21,7 @@ NONCE_BYTES = 44
 MAX_CLOCK_SKEW_MS = 10_000  # tolerated clock skew between nodes
 _NONCE_BYTES = NONCE_BYTES
 _MAX_CLOCK_SKEW_MS = MAX_CLOCK_SKEW_MS
-_NONCE_TABLE_PAGE_MASK = 0xFFFF << 3  # a page of `NonceTable` has eight sets
+_NONCE_TABLE_PAGE_MASK = 0xFFFF << 3  # a page of `NonceTable` has eight buckets
 _CONSECUTIVE_NONCES_PER_PAGE = 8
 _mac_hasher = SipHash()
 

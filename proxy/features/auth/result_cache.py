@@ -140,7 +140,7 @@ class UserCache:
                 cached_result.body,
             )
         except (TableFull, LockTimeout):
-            return True  # the claim is not recorded, so other processes may query too
+            return True  # the reservation is not recorded, so other processes may query too
 
     def store_result(self, key: bytes, state: int, body: bytes, now: int) -> bool:
         """Cache a database result; return False if it could not be stored."""

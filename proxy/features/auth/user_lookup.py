@@ -29,7 +29,7 @@ from proxy.storage.queries import QueryStatus
 
 USER_FETCH_TIMEOUT_SECONDS = bounds.USER_FETCH_TIMEOUT_SECONDS
 MAX_WAITERS_PER_QUERY = bounds.MAX_USER_FETCH_WAITERS
-MAX_FORCED_REFRESHES_PER_S = 20  # per second
+MAX_FORCED_REFRESHES_PER_S = 20
 DB_DOWN_PAUSE_SECONDS = 1.0  # pause before querying an unresponsive database again
 FAILURE_QUERY_REJECTED = 4  # status for other workers: the database rejected the query
 FAILURE_QUERY_TIMED_OUT = 5  # status for other workers: the query timed out, but the database is up
@@ -137,7 +137,7 @@ class UserLookup:
         database nor this worker.
         """
         now = self.worker.wall
-        # UNKNOWN: the cache was full
+        # the query time is not stored if the cache was full
         last_query_at = (
             cached_result.last_query_sent_at
             if cached_result.state == RESULT_PENDING

@@ -13,7 +13,7 @@ ALLOWED_URIS_QUERY_KIND: Final = b"u"
 
 ColumnValue = bytes | None
 ResultRows = list[list[ColumnValue]]
-# Columns of a SUBSCRIBER row, as storage gives them.
+# Columns of a SUBSCRIBER row, as the storage process returns them.
 _DOMAIN_COLUMN = 1
 _PASSWORD_COLUMN = 2
 _FIRST_HA1_COLUMN = 3

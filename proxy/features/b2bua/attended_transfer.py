@@ -38,7 +38,7 @@ from proxy.subscriptions.user_calls import normalize_contact
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-OFFER_REQUEST_LIFETIME_64T1: Final = 2  # in transaction timeouts
+OFFER_REQUEST_LIFETIME_64T1: Final = 2  # in units of 64*T1
 SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
 # an m= section up to its attributes
 MEDIA_SECTION_HEAD_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
@@ -349,9 +349,8 @@ def _release_transfer_target(bridge_manager: BridgedCalls, dialog: Dialog) -> No
     is ended.
     """
     parking_state = read_parking_state(dialog.encoded_record)
-    if (
-        parking_state is not None and parking_state.retrieved_call_key
-    ):  # the server was its only peer
+    # a retrieving party was connected only to this server, so its call ends
+    if parking_state is not None and parking_state.retrieved_call_key:
         bridge_manager.in_dialog_sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 

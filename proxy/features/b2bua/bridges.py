@@ -449,7 +449,7 @@ class BridgeManager(BridgedCalls):
             return
         if has_to_call and transfer_state.local_start_count < MAX_TRANSFER_RESUME_ATTEMPTS:
             if self.resume_transfer is None:
-                return  # this worker is still starting, and the timekeeper will ask again
+                return  # this worker is still starting; the timekeeper will retry
             self.get_or_create_transfer(dialog.key).set_stored_state_fields(
                 local_start_count=transfer_state.local_start_count + 1
             )

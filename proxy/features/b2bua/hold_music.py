@@ -332,9 +332,8 @@ class MusicOnHold(TimerOwner):
         offer = reusable_sdp_offer(party.dialog, self.transferee)
         party_leg = find_party_leg(party.record, self.transferee)
         if offer and party_leg is not None and self.transferee.dialog_key == self.transfer.key:
-            offer = SDP_DIRECTION_PATTERN.sub(
-                b"", party_leg.sdp
-            )  # it has yet to pass this call's media relay
+            # the stored SDP has not passed this call's media relay yet
+            offer = SDP_DIRECTION_PATTERN.sub(b"", party_leg.sdp)
         if not offer:
             return False
         call_end = transfer_state.transferor_endpoint(self.transfer.key)

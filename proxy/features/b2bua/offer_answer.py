@@ -42,7 +42,8 @@ SRTP_ICE_ATTRIBUTE_PATTERN: Final = re.compile(
 )
 RTPMAP_PATTERN: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
 STATUS_REQUEST_PENDING: Final = 491
-MAX_SDP_RENEGOTIATIONS: Final = 4  # two parties may each change their port in every answer
+# two parties could each change their port in every answer, endlessly
+MAX_SDP_RENEGOTIATIONS: Final = 4
 
 
 def reusable_sdp_offer(dialog: Dialog, call_end: CallEndpoint) -> bytes:

@@ -111,7 +111,8 @@ async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_an
     parked_call = _find_parked_call(bridge_manager, _parking_slot_aor(request, slot_name))
     message = request.message
     if parked_call is None or parked_call.key == dialog_key(message.call_id, message.from_tag):
-        return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
+        # an empty slot, or one that holds this same call because its INVITE is rerun after a crash
+        return False
     dialog = _create_dialog_or_reject(request)
     if dialog is None:
         return True
@@ -287,7 +288,7 @@ def parking_user_uri(record: DialogRecord) -> bytes:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
     if is_party_present(record, True):
         return b""
-    # of an attended transfer's transferor, who called the slot first
+    # in an attended transfer, the transferor is the one who called the slot
     account = caller_account(record)
     return b"sip:" + account if account else record.from_uri
 

@@ -29,9 +29,8 @@ def may_recall_transferor(transfer_state: TransferState) -> bool:
         and not transfer_state.is_attended
         and not transfer_state.target_call_callee_tag
     )
-    is_disabled = (
-        transfer_state.cancel_on_hangup or transfer_state.sends_bye_to_transferor
-    )  # by the policy
+    # the policy has ruled out a recall
+    is_disabled = transfer_state.cancel_on_hangup or transfer_state.sends_bye_to_transferor
     is_reinvited = transfer_state.transferor_reinvite_cseq > 0
     return (
         is_blind

@@ -251,7 +251,8 @@ async def accept_refer(
     if not request.ensure_transaction():
         return None
     gateway = sending_gateway(request)
-    is_phone = gateway is None or not gateway.our_name  # Teams wants the call back at its own host
+    # Microsoft Teams expects the new call at its own host
+    is_phone = gateway is None or not gateway.our_name
     refer_target = parse_refer_to(request.message, domains, user, is_phone) or refer_target
     transfer_state = TransferState(
         cancel_on_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
@@ -391,9 +392,8 @@ def _fill_state_from_refer(
         b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
     )
     transfer_state.suppress_notify = int(has_refer_sub_false(refer))
-    transfer_state.has_transferor_left = (
-        transfer_state.sends_bye_to_transferor
-    )  # the transferor is about to get a BYE
+    # the transferor is about to get a BYE
+    transfer_state.has_transferor_left = transfer_state.sends_bye_to_transferor
     transfer_state.target_call_key = derive_new_dialog_key(
         dialog.key, _local_tag_from_refer(request.worker, b"tag", refer)
     )

@@ -33,9 +33,8 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 MAX_GLARE_RETRIES: Final = 5  # limit on retries after glare
-STATUSES_UNRELATED_TO_SDP: Final = frozenset(
-    {401, 407, 408, 481, 491}
-)  # an offer would fail as well
+# responses that a re-INVITE with an offer would get as well
+STATUSES_UNRELATED_TO_SDP: Final = frozenset({401, 407, 408, 481, 491})
 SdpCallback = Callable[[bytes, bytes], None]
 
 

@@ -115,7 +115,8 @@ def billed_user_for_transfer_command(
         if leg is None:
             continue
         aor = find_dialog_party(worker, record, leg, end.is_caller).aor
-        if not aor and Authentication not in worker.features:  # then From and To are taken on trust
+        # without authentication, From and To are trusted
+        if not aor and Authentication not in worker.features:
             aor = local_aor(worker, record.from_uri if end.is_caller else record.to_uri)
         if aor:
             return user_for_aor(worker, aor)

@@ -32,7 +32,7 @@ from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
 
 SDP_ORIGINS_RECORD_FIELD: Final = b"origins"
-MAX_TAG_BYTES: Final = 64  # of the callee's tag in the name of an entry
+MAX_TAG_BYTES: Final = 64  # how much of the callee's tag is used in an entry's name
 # user name and session ID, version, address
 ORIGIN_LINE_PATTERN: Final = re.compile(
     rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)"

@@ -35,7 +35,8 @@ class TransferEvent(Enum):
     TARGET_SDP_RECEIVED = 1  # the target's offer or answer has arrived
     REINVITE_GLARE = 2  # a re-INVITE got 491, and is sent again after a pause (RFC 3261 §14.1)
     TRANSFEREE_CHANGED_SDP = 3  # its answer differs from the SDP that the target was offered
-    TARGET_OFFER_NEEDED = 4  # the same in an attended transfer: the target must offer again
+    # like TRANSFEREE_CHANGED_SDP in an attended transfer: the target must offer again
+    TARGET_OFFER_NEEDED = 4
     TARGET_CHANGED_SDP = 5  # the target answered that update with another media address
     SDP_AGREED = 6  # both parties have each other's current SDP
     LEGS_BRIDGED = 7  # both dialog records name each other

@@ -112,7 +112,7 @@ class Transfer(TransferorDialog):
         self.transferee_offer_reinvite: TransfereeOfferReinvite | None = None
         # by party: the seed of the Via branch of the latest re-INVITE
         self.reinvite_via_branch_seeds: dict[CallEndpoint, bytes] = {}
-        self.is_in_glare_backoff = False  # our re-INVITE met glare and will be retried
+        self.is_in_glare_backoff = False  # our re-INVITE ran into glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.ack_request: AckRequest | None = None
         self.music_on_hold: MusicOnHold | None = None  # the transferee's hold or music
@@ -636,9 +636,8 @@ class Transfer(TransferorDialog):
             STEP_REINVITING_TRANSFEREE,
             STEP_REINVITING_TARGET,
         ):
-            self._hang_up_target(
-                transfer_state, transfer_state.target_call_callee_tag
-            )  # too late for a CANCEL
+            # too late for a CANCEL
+            self._hang_up_target(transfer_state, transfer_state.target_call_callee_tag)
         elif self.target_request is not None:
             self.target_request.cancel(b"", self.worker.now)
 

@@ -24,7 +24,7 @@ from proxy.features.media.music_on_hold import start_music
 from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
 from proxy.features.uac.dialog_requests import OneShotCallback
 
-# wait for the response to the final NOTIFY, or to a BYE when parking
+# how long to wait for the response to the final NOTIFY, or to a BYE when parking
 TRANSFEROR_RESPONSE_TIMEOUT_S: Final = 2.0
 SIPFRAG_CONTENT_TYPE: Final = b"message/sipfrag;version=2.0"
 

@@ -15,7 +15,7 @@ from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
 SUBSCRIPTION_ENDING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
 MAX_INITIAL_NOTIFY_CSEQ = 30  # highest CSeq within a subscription's first three seconds
-# those are retransmitted only this long: the subscriber may not exist
+# initial NOTIFYs are retransmitted only this long, because the subscriber may not exist
 INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
 

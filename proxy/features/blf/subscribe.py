@@ -203,9 +203,8 @@ def _build_subscription(request: ProxyRequest, existing: Binding | None, expires
     watcher.received = caller_real_address(message, request.source)
     watcher.path = routes_to_caller(message)
     if existing is not None and message.to_tag:
-        watcher.path = (
-            existing.path
-        )  # the route set does not change within a dialog (RFC 3261 §12.2)
+        # the route set does not change within a dialog (RFC 3261 §12.2)
+        watcher.path = existing.path
         if not watcher.contact:
             watcher.contact, watcher.received = existing.contact, existing.received
     watcher.socket = listener.uri_target

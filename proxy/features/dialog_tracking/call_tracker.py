@@ -552,8 +552,8 @@ class CallTracker(DialogObserver):
                 and not fork.cancelled
             ):
                 dialog.staged_extension_fields = record_branch_failure(relay, best_branch)
-            # If this worker crashes before it sends the failure, the callee retransmits that with
-            # its own CSeq, which only the setup state can translate.
+            # If this worker crashes before it forwards the failure, the callee retransmits it with
+            # the shifted CSeq, which only the setup state can translate.
             if not fork.original_cseq:
                 discard_setup_state(dialog)
             dialog.on_failure(fork.final_status)

@@ -30,7 +30,7 @@ def stage_callee_cdr_fields(
     # Billing needs the number also if the caller named the gateway in the Request-URI.
     if flags or (not target.methods and protected.contains(relay.worker.identity, callee_address)):
         dialog.staged_extension_fields = gateway_cdr_fields(relay, target)
-        if target.methods:  # an earlier branch may have stored one
+        if target.methods:  # an earlier branch may have stored a number
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
     if target.aor and not _to_uri_matches_aor(relay, target.aor):
         staged = dialog.staged_extension_fields or {}

@@ -36,7 +36,7 @@ from proxy.sip.references import METHODS_REFERRING_TO_OWN_CSEQ, shift_cseq_refer
 if not cython.compiled:
     from proxy.shm.little_endian import get_u32, put_u32
 
-BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the pings of several hours
+BYE_CSEQ_SAFETY_MARGIN = 1_000  # more than the number of pings in several hours
 
 
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:

@@ -18,7 +18,7 @@ from proxy.sip.message import Message
 
 IDENTITY_HEADERS_FIELD: Final = b"identity"
 MAX_IDENTITY_HEADERS_BYTES: Final = 1_024  # per party; further lines are not stored
-MAX_TAG_BYTES: Final = 64  # of a callee's tag, which is the name of its entry
+MAX_TAG_BYTES: Final = 64  # how much of a callee's tag is used as its entry's name
 PRIVACY_ID: Final = b"Privacy: id\r\n"
 
 

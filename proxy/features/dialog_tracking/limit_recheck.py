@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from proxy.features.dialog_tracking.call_tracker import CallTracker
 
 MAX_INVITE_DELAY_S: Final = 1.2  # the second retransmission, after 1.5 seconds, gets a response
-# between two checks by one worker, because each scans all members
+# minimum interval between a worker's checks, because each scans all members
 MIN_RECHECK_INTERVAL_S: Final = 0.1
 MAX_PINGED_CALLS: Final = 100
 

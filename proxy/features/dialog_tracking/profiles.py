@@ -40,7 +40,7 @@ def track_call(
         return False
     if relay.dialog is not None:
         relay.dialog.cancelled = request.cancelled
-        fork = request.fork  # of a failed `relay()`, which may be the last
+        fork = request.fork  # the fork of a failed `relay()`, which may have been the policy's last
         if fork is not None and fork.final_status:
             calls.on_invite_rejected(relay, fork.final_status)
         elif fork is not None and not fork.open_branch_count:

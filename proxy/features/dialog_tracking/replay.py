@@ -36,7 +36,7 @@ from proxy.sip.patching import build_forwarded_response
 from proxy.transaction.timers import TimerOwner
 
 BRANCH_RESTORE_POLL_S: Final = 0.1
-# for the policy's lookups; then the call continues without the policy
+# time allowed for the policy's lookups; after that, the call continues without the policy
 POLICY_REPLAY_TIMEOUT_S: Final = 4.0
 # time for a response to the retransmitted INVITE, which may be a 2xx
 MIN_RESPONSE_TIMEOUT_S: Final = 1.5
@@ -61,7 +61,7 @@ class CallReplay(TimerOwner):
         self.dialog = dialog
         self.on_finished = on_finished
         by_relay = groupby(state.branches, lambda stored_branch: stored_branch.relay_call_index)
-        # those not yet restored
+        # the groups that are not yet restored
         self.branch_groups_to_restore = [list(branches) for _, branches in by_relay]
         self.cancel_reason = state.cancel_reason if state.cancelled else None
         self.may_send_invite = not state.cancelled
@@ -143,7 +143,7 @@ class CallReplay(TimerOwner):
         request, relay = self.request, self.request.relay_state
         request.stored_invite_replay = request.coroutine = request.awaited_operation = None
         request.dropped, request.rejected_by = False, b""
-        self.may_send_invite = False  # it would lack the policy's changes
+        self.may_send_invite = False  # a new INVITE would lack the policy's changes
         if request.fork is None:
             relay.record_route = True
             topology = get_topology_filter(request.worker)
@@ -228,7 +228,7 @@ class CallReplay(TimerOwner):
             return
         fork.open_branch_count += 1
         branch.resume_after_takeover = partial(self._restore_transaction, fork)
-        fork.send_branch(branch, fork.worker.now)  # which may first ask the media relay
+        fork.send_branch(branch, fork.worker.now)  # this may query the media relay first
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
         """Create the client transaction of a restored pending branch, and retransmit its INVITE.

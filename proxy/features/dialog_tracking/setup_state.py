@@ -56,11 +56,11 @@ class StoredBranch:
         self.max_breadth: int = get_u16(block, 8)
         self.cseq: int = get_u32(block, 10)  # 0 if the caller's CSeq was kept
         self.sent_ms: int = get_u64(block, 18)
-        self.ring_deadline_ms: int = get_u64(block, 26)  # of the ring timeout; 0 for none
+        self.ring_deadline_ms: int = get_u64(block, 26)  # deadline of the ring timeout; 0 for none
         self.via_branch = texts[0]  # empty if the branch failed before it was sent
         self.destination: Address | None = address_from_sockaddr(texts[1]) if texts[1] else None
         self.target: Target = _target_from_stored_strings(texts[2:7], get_u32(block, 14))
-        self.gateway = texts[7]  # empty if the target is no gateway
+        self.gateway = texts[7]  # empty if the target is not a gateway
         self.failure_response = texts[8]
 
 
@@ -98,7 +98,7 @@ def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
         last_branch = fork.branches[-1]
         dialog.staged_extension_fields = gateway_cdr_fields(fork.relay, last_branch.target)
         if last_branch.target is not fork.relay.gateways_tried[-1][0]:
-            # until the answer says whose it is
+            # the number is unknown until a 2xx shows which branch has answered
             dialog.stage_extension_field(b"number", EMPTY_BYTES)
     dialog.set_extension(SETUP_STATE_FIELD, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
@@ -230,7 +230,8 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     offset = _put_string(buffer, offset, target.our_name)
     offset = _put_string(buffer, offset, target.aor)
     offset = _put_string(buffer, offset, gateway)
-    # The status alone is enough to continue, so responses give way to further branches.
+    # The status alone is enough to continue, so responses are omitted to leave space for further
+    # branches.
     fits = offset + len(branch.failure_response) < MAX_SETUP_STATE_BYTES // 2
     offset = _put_string(buffer, offset, branch.failure_response if fits else EMPTY_BYTES)
     put_u16(buffer, start, offset - start)

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from proxy.features.dialog_tracking.call_tracker import CallTracker
 
 EMPTY_BYTES = b""
-MAX_DIALOG_IDS_PER_RESPONSE = 4  # of one response; the callee could add any number
+MAX_DIALOG_IDS_PER_RESPONSE = 4  # limited, because the callee could add any number of them
 
 
 def track_stateless_response(

@@ -74,14 +74,16 @@ from proxy.sip.scanner import hash_call_id
 
 SCAN_BATCH_ROWS: Final = 500
 STATE_EARLY: Final = int(DialogState.EARLY)
-# this long after its ring timeout, a caller has given up
+# this long after the ring timeout, the caller is assumed to have given up
 MAX_RING_TIMEOUT_OVERRUN_MS: Final = 32_000
-# of a call that makes no progress; its replay may be what crashes workers
+# limit for a call that makes no progress, whose replay may be what crashes the workers
 MAX_TAKEOVERS_PER_CALL: Final = 8
-# cut off for this long, a node may have missed the end of its own calls
+# a node that was cut off for this long may have missed the end of its own calls
 LONG_OUTAGE_THRESHOLD_S: Final = 2.0
-MAX_PEER_RESYNC_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
-OUTAGE_END_MARGIN_MS: Final = 1_000  # a call that began this recently is what has ended the outage
+# how long such a node waits for its peer before it resumes its calls
+MAX_PEER_RESYNC_WAIT_S: Final = 5.0
+# a call that began this recently is the traffic that ended the outage
+OUTAGE_END_MARGIN_MS: Final = 1_000
 # the former owner's last records may arrive after the tag has moved
 RESCAN_AFTER_FAILOVER_S: Final = 1.3
 
@@ -132,7 +134,7 @@ class CallTakeover:
         self.own_node_and_pid = (self.store.rules.node, pid)
         self.owns_call_id_hash = owns_call_id_hash
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
-        self.replays_by_dialog_key: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
+        self.replays_by_dialog_key: dict[bytes, CallReplay] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
         self.probed_dialog_keys: set[bytes] = set()  # calls that were resumed again as a probe
@@ -263,7 +265,7 @@ class CallTakeover:
         BYEs and responses that they received for this worker's calls are applied.
         """
         previous, state = self.peer_replication_state, self.store.peer_replication_state()
-        # A late heartbeat is no outage, and must not cost a scan of the table.
+        # A late heartbeat is not an outage, and must not trigger a scan of the table.
         self.peer_replication_state = PEERS_IN_SYNC if state == PEERS_HEARTBEAT_LATE else state
         now = self.worker.now
         if self.peer_replication_state == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC:
@@ -334,7 +336,7 @@ class CallTakeover:
                     self.probed_dialog_keys.discard(key)
                 else:
                     self._take_over_call(dialog, state)
-            except Exception as error:  # noqa: BLE001 - one call must not cost the others
+            except Exception as error:  # noqa: BLE001 - one bad call must not stop the others
                 self.core.log_internal_error(error)
 
     def take_over_call_of_message(
@@ -359,7 +361,7 @@ class CallTakeover:
             and not message.is_request
             and self._may_owner_be_alive(state.owner_node_and_pid)
         ):
-            return False  # it may receive the next response
+            return False  # the owner may receive the next response
         is_transfer_resumed = False
         if (
             dialog.key not in self.replays_by_dialog_key

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from proxy.sip.address import Address
     from proxy.sip.message import Message
 
-# with more, a CANCEL waits for the node that knows its call
+# with more gateways, a CANCEL waits for the node that knows its call
 MAX_GUESSED_CANCEL_GATEWAYS: Final = 16
 
 
@@ -166,7 +166,8 @@ def infer_missed_2xx(dialog: Dialog, method: str) -> None:
         return
 
     def mark_answered(record: bytes) -> bytes | None:
-        leg = dialog.callee_leg_offset  # it moves if the record has to be read again
+        # read each time, because the offset changes if the record is reloaded
+        leg = dialog.callee_leg_offset
         if record[leg + LEG_STATE_OFFSET] != DialogState.EARLY:
             return None
         return copy_with_implied_answer(record, store, leg, store.wall_ms, True)

@@ -56,7 +56,7 @@ class VirtualIpWatcher:
         self.sharing_tag_change_count = self.cluster.sharing_tag_change_count()
         old_epochs = self.active_sharing_tag_epochs
         self.active_sharing_tag_epochs = self._read_sharing_tag_epochs()
-        # A new epoch of an active tag means that the address has been away meanwhile.
+        # A new epoch of an active tag means that another node had the virtual IP meanwhile.
         changed_tags = {
             tag
             for tag, epoch in old_epochs.items()

@@ -95,11 +95,12 @@ class PostDialDelayTimer(TimerOwner):
         ):
             self.has_expired = True
             self.fork.on_response_timeout(branch, now)  # resumes the policy if no branch is left
-        if _branches_to(self.fork, self.target)[-1] is not self.branch:  # the next address
+        # the branch has moved on to the next address
+        if _branches_to(self.fork, self.target)[-1] is not self.branch:
             self.has_expired = False
             self._start_timer(now)
         else:
-            self.has_other_gateway = None  # its owner refers to this timer
+            self.has_other_gateway = None  # break the reference cycle with the failover object
 
 
 class GatewayResult:
@@ -190,7 +191,7 @@ class GatewayFailover:
         self.timeout = timeout
         self.resource = resource  # the load_balancer resource that the call needs; "" for none
         self.result = GatewayResult()
-        self.targets: list[Target] = []  # of the gateways in `result.tried`
+        self.targets: list[Target] = []  # the targets of the gateways in `result.tried`
         self.first_branch_index = -1  # index in the fork of the first branch to a gateway
         self.may_wait_for_channel_quota = True
         # the current attempt
@@ -200,7 +201,7 @@ class GatewayFailover:
         self.started_at = 0.0
         self.trunk_auth: TrunkAuthentication | None = None
         self.post_dial_delay_timer: PostDialDelayTimer | None = None
-        self.failed_before_takeover = False  # it had failed before the call was taken over
+        self.failed_before_takeover = False  # the attempt had failed before the call was taken over
 
     def _select_gateway_set(self) -> None:
         """Choose the gateways and timeouts; raise ValueError if there is no such set."""

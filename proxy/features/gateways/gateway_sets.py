@@ -22,7 +22,7 @@ from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri
 
-PREFIX_ROUTING_SET_NAME = ""  # stands for the set name in prefix-based routing
+PREFIX_ROUTING_SET_NAME = ""  # used as the set name in prefix-based routing
 CALL_RECOUNT_INTERVAL_MS = 200  # interval between recounts of a gateway's calls for load balancing
 
 

@@ -85,7 +85,7 @@ class GatewayProbe(TimerOwner):
         if self.is_done or address_index != request.address_index:
             return
         is_alive = status not in (0, STATUS_UNAVAILABLE)
-        # as a call would (RFC 3263 §4.3)
+        # try the next address, as a call would (RFC 3263 §4.3)
         if not is_alive and address_index + 1 < len(request.addresses):
             self.send_options_ping(gateway, request.addresses, address_index + 1)
             return
@@ -96,7 +96,7 @@ class GatewayProbe(TimerOwner):
             and dialogs is not None
             and dialogs.store.peer_replication_state() == PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC
         ):
-            return  # the fault may be this node's, and its peers would adopt the verdict
+            return  # the fault may be on this node, and its peers would adopt the result
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
         if is_alive:
             has_changed = health.record_gateway_success(

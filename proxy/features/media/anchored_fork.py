@@ -43,9 +43,9 @@ class AnchoredFork(Fork):
         """Initialise the media relay state of the fork."""
         self.media_anchor = media
         self.original_request = message
-        # rewritten requests by Via branch; b"": shared by all
+        # rewritten requests by Via branch; the key b"" is for an offer that all branches share
         self.rewritten_offers: dict[bytes, Message | None] = {}
-        # branches waiting for each of those
+        # the branches that wait for each of those requests
         self.branches_awaiting_offer: dict[bytes, list[Branch]] = {}
         self.anchored_dialog = dialog
         self.branches_can_share_offer = not message.to_tag and _is_plain_rtp_session(

@@ -160,7 +160,7 @@ class MediaAnchor:
         call returns to its previous session.
         """
         current_dialog = self.reload_dialog(dialog)
-        # the same in the request and in its failure response
+        # these are the same in the request and in its failure response
         sender_tag, receiver_tag = message.from_tag, message.to_tag
         session = MediaSession() if current_dialog is None else load_media_session(current_dialog)
         if (

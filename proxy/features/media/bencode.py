@@ -8,7 +8,7 @@ from typing import Any
 from proxy.sip.bytes_builder import BytesBuilder
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
-MAX_NESTING_DEPTH = 32  # of nested lists and dictionaries; rtpengine's statistics have eight levels
+MAX_NESTING_DEPTH = 32  # rtpengine's statistics nest eight levels deep
 
 
 def bencode_dumps(value: BencodeValue) -> bytes:

@@ -10,7 +10,7 @@ from proxy.features.media.anchoring import MediaAnchor, load_media_session, rela
 from proxy.features.media.bencode import BencodeValue
 from proxy.features.media.relays import NgResponse, ignore_response
 
-MUSIC_REPEAT_COUNT: Final = 100_000  # repeat count, so that a short file lasts too
+MUSIC_REPEAT_COUNT: Final = 100_000  # so that even a short file plays for long enough
 
 
 def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:

@@ -53,10 +53,11 @@ def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Messa
         return
     call_id = internal_call_id(signer, match[1])
     first_tag, second_tag = (internal_tag(signer, tag) for tag in match.groups()[1:])
+    # some phones swap the tags
     for caller, callee in (
         (second_tag, first_tag),
         (first_tag, second_tag),
-    ):  # some phones swap the tags
+    ):
         dialog = tracker.get_dialog(dialog_key(call_id, caller))
         if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
             dialog.edit_record(

@@ -25,8 +25,8 @@ from proxy.transaction.timers import TimerOwner
 # seconds before each retransmission; the last one is the final timeout
 RETRANSMIT_INTERVALS_S: Final = (0.1, 0.2, 0.4)
 MAX_SESSION_DELETES_PER_TICK: Final = 200
-# The dialog sweep ends a second's calls at once. Their responses, with some kB of statistics each,
-# would overflow the socket, and the responses to offers would be lost with them.
+# The dialog sweep ends all calls of one second at once. The responses, each with a few kB of
+# statistics, would overflow the socket, and responses to offers would be lost with them.
 MAX_SESSION_DELETES_IN_FLIGHT: Final = 32
 UNPARSABLE_NG_RESPONSE_ERROR: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 

@@ -191,7 +191,7 @@ class MediaSession:
                 and self.rollback_sdp != b""
                 and self.has_sdp_of_both_parties(sender_tag, receiver_tag)
             )
-            if is_glare:  # glare: both offers will be rejected (RFC 3261 §14.2)
+            if is_glare:  # both offers will be rejected (RFC 3261 §14.2)
                 self.sdp_by_tag[receiver_tag].received = self.rollback_sdp
             if is_glare or (self.answerer and sender_tag in self.sdp_by_tag):
                 self.rollback_sdp = self.sdp_by_tag[sender_tag].received

@@ -20,8 +20,9 @@ if not cython.compiled:
 MAX_UNCOMPRESSED_BYTES: Final = 768
 # the zlib header, and the flags of a final block
 UNCOMPRESSED_STREAM_PREFIX: Final = b"\x78\x01\x01"
-STORED_BLOCK_HEADER_BYTES: Final = 7  # the start, the length, and its complement
-FIXED_HUFFMAN_PREFIX: Final = 0x03_01_78  # the same for a block with the fixed Huffman code
+STORED_BLOCK_HEADER_BYTES: Final = 7  # the prefix, the length and its complement
+# the zlib header, and the flags of a final block with the fixed Huffman code
+FIXED_HUFFMAN_PREFIX: Final = 0x03_01_78
 FIXED_HUFFMAN_PREFIX_BITS: Final = 19
 ADLER_MODULUS: Final = 65_521
 CHECKSUM_BYTES: Final = 4
@@ -87,7 +88,7 @@ def _build_compressed_block(text: bytes) -> bytearray:
     """Return the zlib header and the compressed `text`, followed by room for the checksum."""
     size = len(text)
     block = zeroed_buffer(size + size // 8 + 16)  # a byte takes at most nine bits
-    # of the text's four-byte strings, by their hash
+    # where each four-byte string last occurred in the text, by its hash
     last_offsets = zeroed_buffer(4 << MATCH_TABLE_HASH_BITS)
     p, q, table = text, block, last_offsets
     bit = _put_bits(q, 0, FIXED_HUFFMAN_PREFIX, FIXED_HUFFMAN_PREFIX_BITS)

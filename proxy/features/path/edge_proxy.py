@@ -48,11 +48,10 @@ from proxy.sip.uri import Uri, parse_uri
 FLOW_TOKEN_PATH_PARAM: Final = b";phone="
 CONTACT_PATH_PARAM: Final = b";contact="
 SOCKET_PATH_PARAM: Final = b";socket="
-# signed instead of a Call-ID, because the token outlives the REGISTER's
+# signed instead of a Call-ID, because the token is also used outside the REGISTER
 PATH_TOKEN_ENCRYPTION_CONTEXT: Final = b"path"
-HOSTPORT_TRANSPORT_PATTERN: Final = (
-    rb"([\w.:\[\]-]+)(?:~([a-z]+))?"  # host and port, then the transport
-)
+# host and port, then the transport
+HOSTPORT_TRANSPORT_PATTERN: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"
 TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 

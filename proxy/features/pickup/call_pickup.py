@@ -155,9 +155,8 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
         real_address = (
             request.source.uri_target if canonical_uri_host(contact) == request.source.host else b""
         )
-    await request.pause(
-        PICKUP_STEP_DELAY_S
-    )  # the phone must have its early dialog before it is replaced
+    # the phone must have its early dialog before it is replaced
+    await request.pause(PICKUP_STEP_DELAY_S)
     # The message is routed to the call's worker by Call-ID, like a datagram (R3).
     socket = worker.identity.listeners[request.listener].uri_target
     fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]

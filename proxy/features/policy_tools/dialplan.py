@@ -19,7 +19,7 @@ DIALPLAN_TABLE_COLUMNS: Final = (
     *("dpid", "pr", "match_op", "match_exp", "match_flags", "subst_exp", "repl_exp", "timerec"),
     *("disabled", "attrs"),
 )
-ROWS_PER_LOAD_BATCH: Final = 200  # some milliseconds
+ROWS_PER_LOAD_BATCH: Final = 200  # takes a few milliseconds
 MAX_REPORTED_BAD_ROWS: Final = 20  # at most this many invalid rows are reported individually
 _BACKREFERENCE_PATTERN: Final = re.compile(r"\\([0-9])")
 _POSIX_CLASS_PATTERN: Final = re.compile(r"\[:(\^?[a-z]+):\]")

@@ -56,7 +56,8 @@ class Ratelimit:
         if not 0 <= limit <= bounds.MAX_RATE_LIMIT:
             raise ValueError(f"limit must be 0 to {bounds.MAX_RATE_LIMIT}, not {limit}")
         if algorithm is not None:
-            requested_id = ALGORITHM_IDS_BY_NAME.get(algorithm)  # the usual spelling needs no call
+            # avoids a function call for the usual spelling
+            requested_id = ALGORITHM_IDS_BY_NAME.get(algorithm)
             algorithm_id = (
                 algorithms.rate_limit_algorithm_id(algorithm)
                 if requested_id is None

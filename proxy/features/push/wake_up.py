@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 PUSH_EVENT_BY_METHOD: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
 REGISTRATION_POLL_S: Final = 0.2  # interval for polling the location record
-SLOW_REGISTRATION_POLL_S: Final = 1.0  # later, when most phones have registered
+SLOW_REGISTRATION_POLL_S: Final = 1.0  # the interval used later, when most phones have registered
 FAST_REGISTRATION_POLL_DURATION_S: Final = 6.0
 RESPONSE_TIMEOUT_BEFORE_PUSH_S: Final = 1.0  # response timeout before a reachable phone gets a push
 PUSH_SERVICE_TIMEOUT_S: Final = 10.0  # timeout for the push service
@@ -91,7 +91,7 @@ class BranchAwaitingPush(TimerOwner):
                 if now < self.waiting_since + FAST_REGISTRATION_POLL_DURATION_S
                 else SLOW_REGISTRATION_POLL_S
             )
-            # first, because the poll may raise
+            # restart the timer first, because the poll may raise
             self.notifier.worker.transaction_layer.timers.start(now, interval, self, 0)
             if not self.notifier.poll_registration(self, now):
                 self.is_done_waiting = True

@@ -32,9 +32,8 @@ _MAX_CACHED_HEADER_BYTES: Final = 1_024
 _IDENTITY_PARAM_PATTERN: Final = re.compile(
     rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))'
 )
-_IDENTITY_VALUE_PATTERN: Final = re.compile(
-    rb"(?:[^,<]|<[^<>]*>|<)+"
-)  # a URL in <> may contain commas
+# a URL in <> may contain commas
+_IDENTITY_VALUE_PATTERN: Final = re.compile(rb"(?:[^,<]|<[^<>]*>|<)+")
 _TO_BASE64URL_TABLE: Final = bytes.maketrans(b"+/", b"-_")
 _FROM_BASE64URL_TABLE: Final = bytes.maketrans(b"-_+/=", b"+/!!!")  # "!" fails the strict decoder
 
@@ -48,7 +47,7 @@ class Passport(NamedTuple):
     orig: str
     dest: tuple[str, ...]
     diverted_number: str  # the number that was forwarded; empty in a `shaken` PASSporT
-    attest: str  # empty in a `diverted_number` PASSporT, as is `origid`
+    attest: str  # empty in a `div` PASSporT, as is `origid`
     origid: str
     signed_data: bytes
     signature: bytes

@@ -219,9 +219,8 @@ def _is_protected_host_behind_edge_proxy(
     if not is_protected_address(worker, address):
         return False
     host = canonical_address_host(address)
-    if is_path and _are_same_carrier_or_pbx(
-        worker, edge, host
-    ):  # a second interface of the edge proxy
+    # a second interface of the edge proxy
+    if is_path and _are_same_carrier_or_pbx(worker, edge, host):
         return False
     if _is_gateway_host(worker, host):
         return True
@@ -266,7 +265,7 @@ def _is_allowed_for_dialog(relay: Relay, target: Target, address: Address) -> bo
             is_verified = True
         if is_verified or seen_at:
             is_party = is_verified or _is_allowed_for_party(relay.worker, seen_at, address, method)
-            # a spiral's second pass has tokens
+            # on the second pass of a spiral, the Route parameters prove the party
             if not is_party and not _has_trusted_party_route_param(relay):
                 return False
             return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)

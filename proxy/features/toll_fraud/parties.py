@@ -72,7 +72,8 @@ def find_dialog_party(
         return DialogParty(aor if binding is not None else b"", host, binding)
     account, claimed = caller_account(record), local_aor(worker, record.from_uri)
     binding = _find_binding_at_host(worker, account or claimed, record.caller.contact, host, True)
-    if account and binding is None:  # the password has proven the user, wherever the phone is now
+    # the user has authenticated, so the phone's address does not matter
+    if account and binding is None:
         binding = find_binding_by_contact(get_live_bindings(worker, account), record.caller.contact)
     return DialogParty(
         account if account or Authentication in worker.features else claimed,

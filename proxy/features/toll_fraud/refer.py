@@ -49,9 +49,8 @@ async def identify_refer_sender(
         dialog = request.dialog
         transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
         parties = _tracked_parties(relay)
-        if (
-            transfer_state is not None and transfer_state.refer_request == request.message.data
-        ):  # accepted by a dead worker
+        # a worker accepted this REFER before it crashed
+        if transfer_state is not None and transfer_state.refer_request == request.message.data:
             relay.authenticated_caller = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
         elif parties is not None and _is_sent_by_user(relay, parties[0]):
             relay.authenticated_caller = parties[0].aor
@@ -65,7 +64,8 @@ def _is_sent_by_user(relay: Relay, sender: DialogParty) -> bool:
 
     `sender` is the party of the dialog that the request's From and To tags identify as its sender.
     """
-    has_direction = relay.message.from_tag != relay.message.to_tag  # a callee can copy the tag
+    # a callee can copy the caller's tag
+    has_direction = relay.message.from_tag != relay.message.to_tag
     return (
         has_direction and bool(sender.aor) and sender.host == canonical_address_host(relay.source)
     )
@@ -128,7 +128,7 @@ def refer_denial_reason(relay: Relay, targets: list[Target] | None) -> bytes:
 def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | None) -> None:
     """Reject a REFER that the policy is about to relay, unless its sender may send it."""
     relay: Relay = request.relay_state
-    # nor may a user address one to a gateway
+    # a user must not address an out-of-dialog REFER to a gateway either
     if not request.in_dialog and not is_refer_sender_exempt(relay):
         relay.redirect_or_refer_uri = request.message.request_uri
     reason = refer_denial_reason(relay, targets)

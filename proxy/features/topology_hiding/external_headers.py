@@ -13,15 +13,13 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 
 CALL_ID_PREFIX = b"th"
-is_token_or_empty = re.compile(
-    rb"[\w.!%*+`'~-]{0,32}"
-).fullmatch  # a token (RFC 3261 §25.1) or empty
+# a token (RFC 3261 §25.1) or empty
+is_token_or_empty = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch
 EMPTY_ENCRYPTION_CONTEXT = b""  # not bound to a Call-ID: another call may use such a Contact
 _message_buffer = BytesBuilder()
 
-HeaderLineChanges = dict[
-    int, bytes | None
-]  # new header values by line index; None removes the line
+# new header values by line index; None removes the line
+HeaderLineChanges = dict[int, bytes | None]
 
 
 def _external_contact(

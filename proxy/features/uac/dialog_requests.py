@@ -75,9 +75,8 @@ from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import TimerOwner
 from proxy.versions.hlc import version_milliseconds
 
-BYE_HEADERS_VARIABLE = (
-    b"end_headers"  # dialog variable with extra headers for operator-requested BYEs
-)
+# dialog variable with extra headers for operator-requested BYEs
+BYE_HEADERS_VARIABLE = b"end_headers"
 DIALOG_GONE_STATUSES = frozenset({408, 481})
 STATUS_NO_SUCH_DIALOG = 481
 STATUS_OK = 200
@@ -343,7 +342,7 @@ class InDialogSender:
         # In bridged calls the last SDP is known only for legs with a session timer
         # (`store_sent_sdp`).
         if method == "INVITE" and (timer is not None or not record.bridge_state):
-            # would undo the transfer
+            # a refresh would undo the transfer
             if record.bridge_state and self.bridge_manager.is_being_transferred(record.key):
                 self._on_refresh_result(
                     record.key, ping.to_caller, ignore_status, STATUS_REQUEST_PENDING
@@ -585,7 +584,8 @@ class InDialogSender:
             )
             on_status(STATUS_OK)
 
-        # deferred, so another worker can resume until earlier messages are sent
+        # Defer a BYE, so that another worker can resume the call until the earlier messages are
+        # sent.
         if method == "BYE":
             self.worker.transaction_layer.timers.start(
                 self.worker.now, LOCAL_BYE_DELAY_S, OneShotCallback(deliver), 0
@@ -778,7 +778,7 @@ def clear_pending_bye(
         return False
     leg.flags &= ~pending_bye_flag
     if status == STATUS_OK:
-        # The call has lasted until this BYE, unless a ping had found a party gone before.
+        # The call lasted until this BYE, unless a ping had already shown that a party was gone.
         is_end_time_exact = record.end_reason not in PING_END_REASONS.values()
         record.flags &= ~(
             at.UNCONFIRMED_END_FLAGS if is_end_time_exact else at.FLAG_ENDED_DURING_OUTAGE

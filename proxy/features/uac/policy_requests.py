@@ -49,8 +49,8 @@ class PolicyRequestSpec(NamedTuple):
 
     method: str
     uri: bytes
-    from_uri: bytes  # the From URI
-    headers: bytes  # whole lines
+    from_uri: bytes
+    headers: bytes  # complete header lines
     body: bytes
     to_uri: bytes = b""  # by default `uri`
     next_hop: bytes = b""
