@@ -32,5 +32,7 @@ class BranchHook(Feature):
         gateways = dict(request.relay_state.gateways_tried or ())
         for target in targets:
             if target not in earlier_targets:
-                name = gateways.get(target)
-                self._handler(request, target, None if name is None else name.decode())
+                gateway_name = gateways.get(target)
+                self._handler(
+                    request, target, None if gateway_name is None else gateway_name.decode()
+                )

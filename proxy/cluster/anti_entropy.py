@@ -501,7 +501,7 @@ class AntiEntropy:
             is_scanning
             and now - snapshot.last_progress_at >= self.settings.timers.snapshot_timeout_ms // 5
         ):
-            # send an empty frame, so that a long scan does not time out on either side
+            # send a frame even if it is empty, so that a long scan does not time out
             frames.append(snapshot.build_frame())
         for frame_number, body in frames:
             self.outbox.send_frame(link, FrameKind.SNAPSHOT, frame_number, body)

@@ -8,7 +8,7 @@ It uses no sockets, clocks or tables directly. The caller's loop must:
 3. Send the frames that `Cluster.drain_outbox` returns.
 4. Wait for a frame, an entry in the change ring, or the time that `Cluster.tick` returned.
 
-`now` is the monotonic clock and `wall` the wall clock, both in milliseconds.
+`now` is the monotonic clock and `wall_ms` the wall clock, both in milliseconds.
 """
 
 from __future__ import annotations

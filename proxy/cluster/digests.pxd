@@ -43,7 +43,7 @@ cdef class AntiEntropyDigests:
         self, unsigned long long key_hash, unsigned long long live_hash,
         unsigned long long tombstone_hash, unsigned long long static_hash,
     ) except -1
-    @cython.locals(name="unsigned long long")
+    @cython.locals(key_hash="unsigned long long")
     cpdef bint is_record_unchanged(self, unsigned int table, bytes key,
         unsigned long long live_hash,
                      unsigned long long tombstone_hash) except -1

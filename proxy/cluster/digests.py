@@ -169,10 +169,10 @@ class AntiEntropyDigests:
         `live_hash` and `tombstone_hash` are the current hashes of the record's live data and of its
         deletion markers.
         """
-        name = hash_bytes(key, table)
+        key_hash = hash_bytes(key, table)
         return (
-            self._live_record_fingerprints.get_fingerprint(name) == live_hash
-            and self._tombstone_fingerprints.get(name, 0) == tombstone_hash
+            self._live_record_fingerprints.get_fingerprint(key_hash) == live_hash
+            and self._tombstone_fingerprints.get(key_hash, 0) == tombstone_hash
         )
 
     def update_records(

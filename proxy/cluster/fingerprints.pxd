@@ -27,10 +27,10 @@ cdef class FingerprintTable:
     @cython.locals(offset=Py_ssize_t)
     cdef int prefetch(self, unsigned long long key_hash) except -1
     @cython.locals(p="unsigned char *", hole="unsigned long long", index="unsigned long long",
-                   name="unsigned long long")
+                   key_hash="unsigned long long")
     cdef _delete_entry(self, Py_ssize_t offset)
     @cython.locals(p="const unsigned char *", q="unsigned char *", old_entries=bytearray,
-                   entry_index=Py_ssize_t, size=Py_ssize_t, name="unsigned long long")
+                   entry_index=Py_ssize_t, size=Py_ssize_t, key_hash="unsigned long long")
     cdef _grow(self)
 
 

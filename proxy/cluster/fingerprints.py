@@ -101,12 +101,12 @@ class FingerprintTable:
         index = hole
         while True:
             index = (index + 1) & self._index_mask
-            name = get_u64(p, FINGERPRINT_ENTRY_BYTES * index)
-            if name == 0:
+            key_hash = get_u64(p, FINGERPRINT_ENTRY_BYTES * index)
+            if key_hash == 0:
                 break
             # Move an entry into the hole if the index that its key hashes to is at or before the
             # hole.
-            if ((index - name) & self._index_mask) >= ((index - hole) & self._index_mask):
+            if ((index - key_hash) & self._index_mask) >= ((index - hole) & self._index_mask):
                 _copy_entry(p, FINGERPRINT_ENTRY_BYTES * hole, p, FINGERPRINT_ENTRY_BYTES * index)
                 hole = index
         put_u64(p, FINGERPRINT_ENTRY_BYTES * hole, 0)
@@ -121,10 +121,10 @@ class FingerprintTable:
         p = old_entries
         q = self._entries
         for entry_index in range(size):
-            name = get_u64(p, FINGERPRINT_ENTRY_BYTES * entry_index)
-            if name:
+            key_hash = get_u64(p, FINGERPRINT_ENTRY_BYTES * entry_index)
+            if key_hash:
                 _copy_entry(
-                    q, self.find_entry_offset(name), p, FINGERPRINT_ENTRY_BYTES * entry_index
+                    q, self.find_entry_offset(key_hash), p, FINGERPRINT_ENTRY_BYTES * entry_index
                 )
 
 

@@ -39,11 +39,11 @@ class EmergencyMatcher:
         self._resource_priority_pattern = re.compile(
             rb"(?:^|[\s,])(?:%b)\." % namespace_pattern, re.IGNORECASE
         )
-        line = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % namespace_pattern
+        priority_pattern = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % namespace_pattern
         to_pattern = rb"\n(?:To|t)[ \t]*:[^\r\n]*?(?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
         start_line_pattern = rb"^\S+ (?:%b)" % (b"|".join(uri_patterns) or b"(?!)")
         self._datagram_pattern = re.compile(
-            b"|".join((start_line_pattern, to_pattern, line)), re.IGNORECASE
+            b"|".join((start_line_pattern, to_pattern, priority_pattern)), re.IGNORECASE
         )
 
     def matches_request(self, request: Message) -> bool:

@@ -54,8 +54,10 @@ cdef class Fork(ResponseContext):
     @cython.locals(branch=Branch, address=Address, feature=Feature)
     cpdef start_branch(self, Target target, int max_breadth, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)
-    @cython.locals(worker=WorkerContext, relay=Relay, address=Address, listener=int, name=bytes,
-                   datagram=bytes, attempt=int, denied=int, call="unsigned int")
+    @cython.locals(
+        worker=WorkerContext, relay=Relay, address=Address, listener=int, via_branch=bytes,
+        datagram=bytes, attempt=int, denied=int, call="unsigned int",
+    )
     cpdef send_branch(self, Branch branch, double now)
     cdef bint _try_tcp_first(self, Branch branch, Address address, double now) except *
     @cython.locals(status=int, client=Transaction, observer=DialogObserver)

@@ -267,9 +267,11 @@ class Fork(ResponseContext):
         attempt = branch.resolved_address_index
         if len(self.branches) > 1:
             attempt += MAX_RESOLVED_TARGETS * self.count_earlier_target_attempts(branch)
-        name = relay.make_via_branch(branch.target, attempt)
-        worker.transaction_layer.client_transactions.prefetch(name)
-        datagram = relay.build_branch_request(branch.target, name, listener, branch.max_breadth)
+        via_branch = relay.make_via_branch(branch.target, attempt)
+        worker.transaction_layer.client_transactions.prefetch(via_branch)
+        datagram = relay.build_branch_request(
+            branch.target, via_branch, listener, branch.max_breadth
+        )
         tcp_selector = worker.large_request_tcp_selector
         if tcp_selector is not None and len(datagram) > tcp_selector.max_udp_bytes:
             if (
@@ -284,9 +286,9 @@ class Fork(ResponseContext):
         # topology hiding may change the Call-ID
         call = self.server_transaction.call_id_hash if relay.topology_hiding is None else 0
         branch.client_transaction = worker.transaction_layer.send_request(
-            name, method, datagram, address, listener, branch, now, call
+            via_branch, method, datagram, address, listener, branch, now, call
         )
-        branch.via_branch, branch.destination = name, address
+        branch.via_branch, branch.destination = via_branch, address
         branch.listener, branch.sent_at_ms = listener, worker.wall_ms
         if self.dialog_observer is not None:  # the request is queued, but not sent yet
             self.dialog_observer.on_branches_changed(self)

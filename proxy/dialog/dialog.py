@@ -639,14 +639,14 @@ class Dialog:
         for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):
             if get_u64(draft, offset) != get_u64(old_record, offset):
                 payload = immutable_copy(draft)
-                name = (
+                field_name = (
                     CLOCK_STEP_AT_END_FIELD
                     if offset == ENDED_MS_OFFSET
                     else CLOCK_STEP_AT_ANSWER_FIELD
                 )
-                if read_extension(payload, name) == read_extension(old_record, name):
+                if read_extension(payload, field_name) == read_extension(old_record, field_name):
                     step = encode_clock_step(self.store.clock_step_ms())
-                    draft = mutable_copy(copy_with_extension(payload, name, step))
+                    draft = mutable_copy(copy_with_extension(payload, field_name, step))
         return draft
 
     def _count_ended_dialog(self, event: int, state: int) -> None:

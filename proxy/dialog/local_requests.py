@@ -79,7 +79,7 @@ def build_in_dialog_request(
     `via` is this server's complete Via line. The From and To URIs are the ones that the recipient
     has seen before, which differ between the parties if the policy rewrote them.
     """
-    name = method.encode()
+    method_name = method.encode()
     call_id = record.call_id if to_caller else record.callee_call_id or record.call_id
     if to_caller:
         sender = _name_addr_line(record.to_uri, callee.tag)
@@ -88,14 +88,14 @@ def build_in_dialog_request(
         sender = _name_addr_line(record.mangled_from_uri or record.from_uri, record.caller.tag)
         receiver = _name_addr_line(record.mangled_to_uri or record.to_uri, callee.tag)
     lines = [
-        b"%b %b SIP/2.0\r\n" % (name, routing.request_uri),
+        b"%b %b SIP/2.0\r\n" % (method_name, routing.request_uri),
         via,
         b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
         b"Route: " + b", ".join(routing.routes) + b"\r\n" if routing.routes else b"",
         b"From: " + sender,
         b"To: " + receiver,
         b"Call-ID: " + call_id + b"\r\n",
-        b"CSeq: %d %b\r\n" % (cseq, name),
+        b"CSeq: %d %b\r\n" % (cseq, method_name),
         _contact_line(record, callee, to_caller, method),
         content.headers,
         b"Content-Type: " + content.content_type + b"\r\n" if content.body else b"",

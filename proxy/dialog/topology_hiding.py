@@ -220,13 +220,13 @@ def cseq_offset_extension_fields(
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
     pairs = dict(decode_pairs(_read_hiding_field(payload)))
-    name = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_KEY_SUFFIX
-    if name in pairs:
+    offset_key = read_leg_string(payload, leg_offset, LEG_TAG_INDEX) + CSEQ_OFFSET_KEY_SUFFIX
+    if offset_key in pairs:
         return {}
     is_first = get_u32(payload, leg_offset + LEG_CALLER_GENERATED_CSEQ_OFFSET) == 0
     return {
         b"hidden": encode_pairs(
-            [*pairs.items(), (name, b"/%d" % (first_cseq - 1 if is_first else 0))]
+            [*pairs.items(), (offset_key, b"/%d" % (first_cseq - 1 if is_first else 0))]
         )
     }
 

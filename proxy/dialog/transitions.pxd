@@ -45,7 +45,7 @@ cdef class CalleeResponse:
 
 @cython.locals(data=bytes, text=bytes, start=int, end=int, is_sdp_only=bint)
 cpdef bytes storable_sdp(Message message)
-@cython.locals(rest="long long")
+@cython.locals(min_remaining_s="long long")
 cpdef bint is_setup_timeout_recently_reset(bytes payload, DialogStore store) except *
 @cython.locals(p="const unsigned char *", state=int, next_state=int, tag=bytes, leg=Py_ssize_t,
                draft=bytearray, response=Message)

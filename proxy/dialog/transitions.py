@@ -161,8 +161,8 @@ def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
 
     The record then needs no write just to show that the call is still being handled.
     """
-    rest = store.rules.setup_timeout_s - SETUP_TIMEOUT_RESET_INTERVAL_S
-    return get_u32(payload, NEXT_CHECK_TIME_OFFSET) > store.wall + rest
+    min_remaining_s = store.rules.setup_timeout_s - SETUP_TIMEOUT_RESET_INTERVAL_S
+    return get_u32(payload, NEXT_CHECK_TIME_OFFSET) > store.wall + min_remaining_s
 
 
 def record_after_1xx(

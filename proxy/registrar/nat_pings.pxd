@@ -19,7 +19,9 @@ cdef double OVERDUE_FRACTION_OF_EXPIRY
 cdef BytesBuilder _ping_buffer
 cdef bytes BRANCH_PARAMETER
 
-@cython.locals(line=int, offset=int, digits=int, end=int, status="long long", number="long long")
+@cython.locals(
+    line_end=int, offset=int, digits=int, end=int, status="long long", number="long long"
+)
 cpdef long long parse_ping_response(bytes data) except -2
 
 
@@ -57,7 +59,7 @@ cdef class NatPingScheduler:
     cdef bint _on_unresponsive(self, bytes aor, bytes contact, bytes payload, Py_ssize_t offset,
         int missed_pings,
                           long long now) except *
-    @cython.locals(name=bytes, draft=BytesBuilder)
+    @cython.locals(ping_id_hex=bytes, draft=BytesBuilder)
     cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int ping_id,
         bytes call_id)
     @cython.locals(short_id="unsigned int", foreign_ids=list)

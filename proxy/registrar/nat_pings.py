@@ -64,11 +64,11 @@ def parse_ping_response(data: bytes) -> int:
     """
     if len(data) < MIN_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
-    line = find_byte(data, 12, MIN_RESPONSE_BYTES, ord("\n"))
+    line_end = find_byte(data, 12, MIN_RESPONSE_BYTES, ord("\n"))
     offset = (
         -1
-        if line < 0
-        else find_byte(data, line, min(len(data), line + MIN_RESPONSE_BYTES), ord(";"))
+        if line_end < 0
+        else find_byte(data, line_end, min(len(data), line_end + MIN_RESPONSE_BYTES), ord(";"))
     )
     digits = offset + len(BRANCH_PARAMETER)
     end = digits + 8
@@ -262,7 +262,7 @@ class NatPingScheduler:
 
     def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
         """Build an OPTIONS ping whose branch carries `ping_id`."""
-        name = b"%08x" % ping_id
+        ping_id_hex = b"%08x" % ping_id
         draft = _ping_buffer
         draft.reset()
         draft.add(b"OPTIONS ")
@@ -271,11 +271,11 @@ class NatPingScheduler:
         draft.add(socket)
         draft.add(self.via_node_parameter)
         draft.add(b";branch=z9hG4bKnat")
-        draft.add(name)
+        draft.add(ping_id_hex)
         draft.add(b";rport\r\nMax-Forwards: 70\r\nFrom: <sip:")
         draft.add(socket)
         draft.add(b">;tag=")
-        draft.add(name)
+        draft.add(ping_id_hex)
         draft.add(b"\r\nTo: <")
         draft.add(contact)
         draft.add(b">\r\nCall-ID: ")

@@ -36,7 +36,7 @@ cdef tuple _tie_break_key(bytes payload, Py_ssize_t offset)
 cdef bytes _binding_strings(bytes payload, Py_ssize_t offset)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, remote_wins=Py_ssize_t, newest_bindings=dict)
 cpdef bytes merge(bytes local, bytes remote)
-@cython.locals(name=bytes, current=tuple)
+@cython.locals(merge_key=bytes, current=tuple)
 cdef bint _keep_newer_binding(dict newest_bindings, bytes payload, Py_ssize_t offset) except *
 @cython.locals(wildcard_record=bytes, wildcard_offset=Py_ssize_t, payload=bytes, offset=Py_ssize_t,
                local_count=Py_ssize_t)

@@ -207,11 +207,11 @@ def is_binding_older(payload: bytes, offset: int, other: bytes, other_offset: in
 def _keep_newer_binding(
     newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, offset: int
 ) -> bool:
-    name = binding_merge_key(payload, offset)
-    current = newest_bindings.get(name)
+    merge_key = binding_merge_key(payload, offset)
+    current = newest_bindings.get(merge_key)
     if current is not None and not is_peer_binding_newer(payload, offset, current[0], current[1]):
         return False
-    newest_bindings[name] = (payload, offset)
+    newest_bindings[merge_key] = (payload, offset)
     return True
 
 

@@ -11,7 +11,7 @@ cdef str KV_STORE_VERSION_PREFIX
 
 @cython.locals(copy=bytearray, p="unsigned char *")
 cpdef long long static_fields_digest(bytes payload) except? 0
-@cython.locals(key=bytes, payload=bytes, p="const unsigned char *", rest="long long",
+@cython.locals(key=bytes, payload=bytes, p="const unsigned char *", static_digest="long long",
                version="unsigned long long", new_version="unsigned long long",
                modified="long long", last_time="long long", cseq="unsigned int",
                refreshes=list, new_rows=dict, full_writes=list, rows=tuple, db_time=str)

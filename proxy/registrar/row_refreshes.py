@@ -90,8 +90,8 @@ def plan_location_writes(
         if payload is None or previous_rows is None:
             full_writes.append((key, payload))
             continue
-        rest = previous_rows.static_fields_digest
-        if not rest or rest != static_fields_digest(payload):
+        static_digest = previous_rows.static_fields_digest
+        if not static_digest or static_digest != static_fields_digest(payload):
             full_writes.append((key, payload))
             continue
         rows = previous_rows.row_ids_and_versions
@@ -119,6 +119,6 @@ def plan_location_writes(
             )
         )
         new_rows[key] = KnownDatabaseRows(
-            (rows[0], new_version), rest, previous_rows.newest_tombstone_version
+            (rows[0], new_version), static_digest, previous_rows.newest_tombstone_version
         )
     return LocationWritePlan(refreshes, new_rows, full_writes)

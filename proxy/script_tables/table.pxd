@@ -17,7 +17,7 @@ cdef class ScriptTable:
     cdef object _expiry_ms(self, object seconds, object now_ms)
     @cython.locals(name=bytes)
     cdef bytes _storage_key(self, object key)
-    @cython.locals(name=bytes, old_record=ScriptTableRecord, new_record=ScriptTableRecord)
+    @cython.locals(storage_key=bytes, old_record=ScriptTableRecord, new_record=ScriptTableRecord)
     cdef ScriptTableRecord _update_record(self, object key, object update)
 
 cpdef ScriptTableRecord decode_or_empty(bytes body)

@@ -180,11 +180,11 @@ class ScriptTable:
 
         On a lock timeout the update is lost and counted.
         """
-        writer, name = self._context, self._storage_key(key)
+        writer, storage_key = self._context, self._storage_key(key)
         if self._before_write_hook is not None:
             self._before_write_hook()
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            body = self.records.read(name)
+            body = self.records.read(storage_key)
             commit_stamp = self.records.last_read_commit_stamp
             old_record = decode_or_empty(body)
             version = writer.clock.next_version(writer.now_ms(), old_record.newest_version)
@@ -194,7 +194,7 @@ class ScriptTable:
             try:
                 if _commit_decoded_record(
                     self.records,
-                    name,
+                    storage_key,
                     commit_stamp,
                     new_record,
                     encode(new_record),

@@ -10,18 +10,18 @@ Layout, by byte offset:
 - 4096: u64 head
 - 4160: u64 number of changes that could not be logged
 - 4224: four readers of 64 bytes each: u32 sleeping flag, and at 8 u64 done position
-- 8192: units of 64 bytes
+- 8192: slots of 64 bytes
 
-The first unit of an entry has u64 (position << 2) + state, u32 checksum, u16 table, u16 key length
+The first slot of an entry has u64 (position << 2) + state, u32 checksum, u16 table, u16 key length
 and 48 bytes of the key. The states are 1 (published), 2 (continuation) and 3 (skipped). A
-continuation unit has the same first word and 56 more bytes of the key. Key length 0xFFFF means that
+continuation slot has the same first word and 56 more bytes of the key. Key length 0xFFFF means that
 the key is a stripe number.
 
-A writer reserves units by advancing the head, fills them, and publishes the first one with a
-compare-and-swap. Positions never wrap; a unit's index is its position modulo the number of units. A
+A writer reserves slots by advancing the head, fills them, and publishes the first one with a
+compare-and-swap. Positions never wrap; a slot's index is its position modulo the number of slots. A
 reader that finds a later position or a wrong checksum has been overrun.
 
-A reader marks a reserved unit as skipped (by compare-and-swap) if it is not published within 20 ms.
+A reader marks a reserved slot as skipped (by compare-and-swap) if it is not published within 20 ms.
 If the writer was only stalled, its own swap fails and it appends the entry again. If it died, it
 held the stripe lock, and the next holder logs the whole stripe. So a kill at any instruction loses
 no change; `tests/shm/test_changes.py` tries every crash point. A writer that stalls for a whole lap
@@ -86,7 +86,7 @@ class ChangeRing:
     """A lock-free ring buffer in shared memory that logs which table records were written.
 
     Other processes read it to replicate the records or store them in a database. Positions count
-    64-byte units and never wrap.
+    64-byte slots and never wrap.
     """
 
     def __init__(self, arena: Arena) -> None:
@@ -100,7 +100,7 @@ class ChangeRing:
 
     @staticmethod
     def create(path: str | None = None, units: int = 65_536) -> ChangeRing:
-        """Create an empty change ring with room for `units` 64-byte units, a power of two. It is in
+        """Create an empty change ring with room for `units` 64-byte slots, a power of two. It is in
         anonymous shared memory if `path` is None.
         """
         if units < 64 or units & (units - 1):
@@ -323,7 +323,7 @@ class ChangeRing:
 
 
 def ring_slots_for_key(key: bytes) -> int:
-    """Return how many 64-byte units the change log entry for a record key occupies."""
+    """Return how many 64-byte slots the change log entry for a record key occupies."""
     size = len(key)
     return (
         1

@@ -1,15 +1,16 @@
 """Digest replay protection: the nonce counts (`nc`) seen for each nonce (RFC 7616 §3.4).
 
-The table has a fixed number of sets, each with a robust lock and ten slots. A nonce belongs to one
-set. When the set is full, its oldest nonce is evicted and the set records that nonce's issue time.
-An unknown nonce that is at least as old is treated as expired, and the phone gets a new one.
+The table has a fixed number of buckets, each with a robust lock and ten slots. A nonce belongs to
+one bucket. When the bucket is full, its oldest nonce is evicted and the bucket records that nonce's
+issue time. An unknown nonce that is at least as old is treated as expired, and the phone gets a new
+one.
 
 If the clock is set back, all new nonces look older than the stored ones, and authentication would
 fail until the clock caught up. Entries more than a minute in the future are therefore discarded.
 
-The file `nonces.table` has a header with its creation time, followed by sets of 512 bytes. A set
-starts with a cache line that holds the lock, the issue time of the newest evicted nonce (u64 ms)
-and the number of nonces evicted while still valid (u64). Ten slots of 40 bytes follow:
+The file `nonces.table` has a header with its creation time, followed by buckets of 512 bytes. A
+bucket starts with a cache line that holds the lock, the issue time of the newest evicted nonce (u64
+ms) and the number of nonces evicted while still valid (u64). Ten slots of 40 bytes follow:
 
 - 0: u64 serial (0: free); stored last for a new nonce and cleared first for an old one
 - 8: u64 issue time in ms

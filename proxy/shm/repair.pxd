@@ -29,7 +29,7 @@ cdef bint _free_if_leaked(SharedHashTable table, size_t offset) except -1
 cdef bint _is_in_hash_chain(SharedHashTable table, size_t offset, uint32_t hash32) except -1
 @cython.locals(
     arena=Arena, stripe="uint32_t", stripe_offset="size_t", bucket="uint32_t", records="uint64_t",
-    gauge_sum="uint64_t", all_records="uint64_t", all_units="uint64_t",
+    gauge_sum="uint64_t", all_records="uint64_t", gauge_total="uint64_t",
 )
 cdef tuple _check_stripes(
     SharedHashTable table, bytearray slot_marks, list errors, bint take_locks, bint verify_counts

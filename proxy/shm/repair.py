@@ -198,7 +198,7 @@ def _check_stripes(
     verify_counts: bool,
 ) -> tuple[int, int]:
     all_records = 0
-    all_units = 0
+    gauge_total = 0
     for stripe in range(table.lock_stripe_mask + 1):
         stripe_offset = table.stripes_offset + stripe * _CACHE_LINE_BYTES
         if take_locks:
@@ -219,8 +219,8 @@ def _check_stripes(
             if take_locks:
                 table.arena.unlock(stripe_offset)
         all_records += records
-        all_units += gauge_sum
-    return all_records, all_units
+        gauge_total += gauge_sum
+    return all_records, gauge_total
 
 
 def _check_hash_chain(

@@ -22,7 +22,7 @@ reference to its first record, or 0. A reference is a file offset divided by 32;
 stored. There are at most 1024 stripes, and bucket b belongs to stripe b mod stripes.
 
 A stripe has a robust process-shared mutex (40-48 bytes), u32 epoch at 48, u32 record count at 52,
-and the u64 sum of the records' units at 56. A free list has a mutex and, at 48, a reference to its
+and the u64 sum of the gauge values at 56. A free list has a mutex and, at 48, a reference to its
 first free slot.
 
 Slot sizes range from 128 bytes to 64 KiB, four per doubling (128, 160, 192, 224, 256, 320 …), with
@@ -33,13 +33,13 @@ free.
 
 Slot layout, by byte offset:
 
-- 0: u32 generation, the slot's use count; with the reference it forms the record's *stamp*
+- 0: u32 generation, the slot's use count; with the reference it forms the record's *commit stamp*
 - 4: u32 next slot in the bucket's chain or the free list
 - 8: u32 state: 0 (free), `CLAI` (claimed) or `LIVE`
 - 12: u32 checksum of everything that follows
 - 16: u32 key hash, set when the slot is claimed
 - 20: u32 payload length
-- 24: u32 units; in the location table, the live bindings, or 2^24 for tombstones only
+- 24: u32 gauge value; in the location table, the live bindings, or 2^24 for tombstones only
 - 28: u32 key length
 - 32: u64 expiry time
 - 40: key, then payload

@@ -163,7 +163,7 @@ def update_refreshed_contact(dialect: str) -> TextClause:
 def delete_unless_newer(version_column: VersionColumn, dialect: str) -> Delete:
     """Build a DELETE that removes a row only if its version is not newer than the expected one.
 
-    The expected version is the bound parameter `known_version`, as 16 hex digits.
+    The expected version is the bound parameter `known`, as 16 hex digits.
     """
     (key,) = version_column.table.primary_key.columns
     known_version: BindParameter[Any] = bindparam("known")

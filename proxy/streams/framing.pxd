@@ -17,7 +17,7 @@ cdef class SipStreamFramer:
     cdef readonly object error
     @cython.locals(p=Bytes, end=int, size=int, message=bytes)
     cpdef bytes extract_complete_message(self, bytes data, int offset)
-    @cython.locals(rest=bytearray)
+    @cython.locals(buffered=bytearray)
     cpdef list feed(self, bytes data)
     @cython.locals(offset=Py_ssize_t)
     cdef bint _may_be_complete(self, bytearray buffered) except *

@@ -67,12 +67,12 @@ class SipStreamFramer:
         """Add received bytes, and return the SIP messages and CRLF keepalive pings that are now
         complete.
         """
-        rest = self.partial_message
-        if rest is not None:
-            rest += data
-            if not self._may_be_complete(rest):
+        buffered = self.partial_message
+        if buffered is not None:
+            buffered += data
+            if not self._may_be_complete(buffered):
                 return []
-            data = bytes(rest)
+            data = bytes(buffered)
             self.partial_message = None
         return self._split_messages(data)
 

@@ -84,7 +84,7 @@ class Notifier:
         is_responsible: Returns True if this node is responsible for a watcher (R13).
         send: Passes a NOTIFY to a worker.
         probe_call: Asks a worker to check whether a call is still up.
-        horizon: Returns the expiry cutoffs for subscription records.
+        cutoffs: Returns the expiry cutoffs for subscription records.
         shows_callers: Whether BLF notifications include the remote party.
         is_connected: Returns False if a contact depends on a connection that has closed.
     """

@@ -110,9 +110,9 @@ def response_destination(our_via: Via, next_via: Via) -> tuple[Address | None, b
     in this server's Via branch.
     """
     address = response_address(next_via)
-    name = our_via.param(b"i")
-    if address is None or not name:
+    flow_param = our_via.param(b"i")
+    if address is None or not flow_param:
         return address, b"" if address is None else address.host
-    transport, _, flow = name.partition(b"-")
+    transport, _, flow = flow_param.partition(b"-")
     real_address = b"%b;transport=%b;flow=%b" % (address.hostport, transport, flow)
-    return address_from_uri_target(real_address), address.host + name
+    return address_from_uri_target(real_address), address.host + flow_param

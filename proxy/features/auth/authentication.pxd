@@ -58,7 +58,7 @@ cdef class Authentication(Feature):
     @cython.locals(message=Message, best=Credentials, credentials=Credentials, rank=Py_ssize_t,
                    stronger_rank=Py_ssize_t, index=int, count=int, algorithms=tuple)
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
-    @cython.locals(lines=bytes, name=bytes, nonce=bytes, offered=tuple, algorithm=int)
+    @cython.locals(lines=bytes, header_prefix=bytes, nonce=bytes, offered=tuple, algorithm=int)
     cpdef challenge(self, ServerRequest request, bint as_registrar, bytes realm, bint stale,
         int weaker_than=*)
     @cython.locals(request_uri=bytes)

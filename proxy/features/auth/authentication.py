@@ -212,7 +212,7 @@ class Authentication(Feature):
 
         If `weaker_than` is set, only weaker algorithms than that one are offered.
         """
-        name = b"WWW-Authenticate: " if as_registrar else b"Proxy-Authenticate: "
+        header_prefix = b"WWW-Authenticate: " if as_registrar else b"Proxy-Authenticate: "
         lines = b""
         offered = self.offered_algorithms
         if len(offered) > 1 and MD5 in offered and _supports_only_md5(request.message):
@@ -224,7 +224,7 @@ class Authentication(Feature):
                 request.worker.wall_ms, realm, algorithm, request.source.host
             )
             value = build_challenge(realm, nonce, algorithm, self.rules.qop, stale)
-            lines = b"".join((lines, name, value, b"\r\n"))
+            lines = b"".join((lines, header_prefix, value, b"\r\n"))
         request.worker.counters.add(AUTH_CHALLENGES, 1)
         request.reject(401 if as_registrar else 407, lines)
 

@@ -180,8 +180,8 @@ class BridgedCalls:
             )
             return externalize_request(self.worker.signer, record, leg, to_caller, ack_request)
 
-        name = b"%b %b ACK %d" % (call_end.dialog_key, call_end.callee_tag, cseq)
-        ack_request = AckRequest(self.worker, "ACK", name, build, ignore_status)
+        branch_seed = b"%b %b ACK %d" % (call_end.dialog_key, call_end.callee_tag, cseq)
+        ack_request = AckRequest(self.worker, "ACK", branch_seed, build, ignore_status)
         ack_request.routing = dialog_routing
         ack_request.destination_check = partial(
             is_generated_request_allowed, self.worker, record, leg, to_caller, "ACK"

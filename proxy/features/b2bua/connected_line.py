@@ -39,16 +39,16 @@ def connected_line_header(tracker: DialogTracker, party: CallEndpoint, refer: by
         return b""
     record = dialog.record()
     if requests_privacy(stored_identity_headers(dialog, party)):
-        name = ANONYMOUS_FROM
+        name_addr = ANONYMOUS_FROM
     elif record.answered_by and not party.is_caller:
-        name = b"<sip:%b>" % record.answered_by
+        name_addr = b"<sip:%b>" % record.answered_by
     elif refer:
-        name = transferee_name_addr(parse(refer), record, party)
+        name_addr = transferee_name_addr(parse(refer), record, party)
     elif party.is_caller:
-        name = b"<%b>" % (record.mangled_from_uri or record.from_uri)
+        name_addr = b"<%b>" % (record.mangled_from_uri or record.from_uri)
     else:
-        name = b"<%b>" % record.to_uri
-    return b"P-Asserted-Identity: %b\r\n" % name
+        name_addr = b"<%b>" % record.to_uri
+    return b"P-Asserted-Identity: %b\r\n" % name_addr
 
 
 def gets_connected_line_updates(

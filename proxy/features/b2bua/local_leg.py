@@ -189,9 +189,9 @@ class LocalCallee:
         datagram = hide_response(self.worker, ok_response, build_forwarded_response(ok_response))
         server.send_response(200, datagram, self.worker.now)
         if ok_response.cseq_method == "INVITE" and server.listener != LOCAL_REQUEST_LISTENER_ID:
-            name = _invite_key(request.message)
-            retransmitter = self.unacked_2xx_responses[name] = Retransmitted2xx(
-                self.unacked_2xx_responses, name, datagram, server
+            invite_key = _invite_key(request.message)
+            retransmitter = self.unacked_2xx_responses[invite_key] = Retransmitted2xx(
+                self.unacked_2xx_responses, invite_key, datagram, server
             )
             layer.timers.start(self.worker.now, layer.t1, retransmitter, 0)
 
@@ -208,7 +208,7 @@ class LocalCallee:
         retransmitting that 2xx.
         """
         record = dialog.record()
-        name = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
+        invite_key = b"%b %b %d" % (record.call_id, dialog_caller_tag(dialog), record.invite_cseq)
         since_s = (self.worker.wall_ms - record.answered_ms) / 1000
         is_late = (
             TRANSFER_RECHECK_INTERVAL_S
@@ -218,7 +218,7 @@ class LocalCallee:
         return (
             is_parked_call_unacked(record, parking_state)
             and is_late
-            and name not in self.unacked_2xx_responses
+            and invite_key not in self.unacked_2xx_responses
         )
 
     # -- server-generated requests to the built-in UAS --------------------------------------------

@@ -251,15 +251,15 @@ def start_parking_recall(
     wall = bridge_manager.worker.wall
     if not target:
         return False
-    name = b"parked %b %d" % (dialog.key, parking_state.expires_at)
-    seed = bridge_manager.worker.signer.via_branch_for_own_request(name)[
+    branch_seed = b"parked %b %d" % (dialog.key, parking_state.expires_at)
+    token = bridge_manager.worker.signer.via_branch_for_own_request(branch_seed)[
         len(VIA_BRANCH_MAGIC_COOKIE) :
     ]
     call_end = CallEndpoint(
         dialog.key, dialog.did, _parked_call_to_tag(dialog.record(), parking_state), False
     )
     transfer_state = make_server_initiated_transfer(
-        call_end, target, seed, parking_state.slot or REDIRECT_ON_HANG_UP_COMMAND
+        call_end, target, token, parking_state.slot or REDIRECT_ON_HANG_UP_COMMAND
     )
     parking_state.expires_at = wall + parking_state.recall_after_s
 

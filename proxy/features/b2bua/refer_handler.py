@@ -632,8 +632,8 @@ class TransferInvitePolicy:
         """Return the coroutine that routes a transfer's INVITE. The first call continues the policy
         that handled the REFER, and later calls start the policy afresh.
         """
-        rest, self.suspended_coroutine = self.suspended_coroutine, None
-        if rest is not None:
-            return rest
+        coroutine, self.suspended_coroutine = self.suspended_coroutine, None
+        if coroutine is not None:
+            return coroutine
         assert self.policy is not None
         return self.policy(request)

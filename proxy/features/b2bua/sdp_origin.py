@@ -96,22 +96,24 @@ def rewrite_sdp_origin(tracker: DialogTracker, party: CallEndpoint, sdp: bytes) 
     dialog = None if origin is None else tracker.get_dialog(party.dialog_key)
     if origin is None or dialog is None:
         return sdp
-    name, sent_origin = _party_origin_key(party), [origin]
+    party_key, sent_origin = _party_origin_key(party), [origin]
 
     def update(payload: bytes) -> dict[bytes, bytes]:
         origins = _stored_origins(payload)
-        last_origin = _decode_origin(origins.get(name, b"")) or _initial_sdp_origin(dialog, party)
+        last_origin = _decode_origin(origins.get(party_key, b"")) or _initial_sdp_origin(
+            dialog, party
+        )
         sent_origin[0] = origin
         if last_origin is not None and (last_origin.is_rewritten or has_bridge_state(payload)):
             version = last_origin.version + (last_origin.sdp_hash != origin.sdp_hash)
             sent_origin[0] = last_origin._replace(
                 is_rewritten=True, sdp_hash=origin.sdp_hash, version=version
             )
-        if origins.get(name) == sent_origin[0].encode():
+        if origins.get(party_key) == sent_origin[0].encode():
             return {}
         return {
             SDP_ORIGINS_RECORD_FIELD: encode_pairs(
-                [*(origins | {name: sent_origin[0].encode()}).items()]
+                [*(origins | {party_key: sent_origin[0].encode()}).items()]
             )
         }
 

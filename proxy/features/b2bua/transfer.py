@@ -238,10 +238,12 @@ class Transfer(TransferorDialog):
             offer = transfer_state.transferee_updated_sdp or (
                 reusable_sdp_offer(transferee_call, transferee) if transferee_call else b""
             )
-            name = connected_line_header(
+            connected_line = connected_line_header(
                 self.bridge_manager.tracker, transferee, transfer_state.refer_request
             )
-            if not request_target_offer(self.bridge_manager, self.key, transfer_state, offer, name):
+            if not request_target_offer(
+                self.bridge_manager, self.key, transfer_state, offer, connected_line
+            ):
                 self.fail(b"481 Call/Transaction Does Not Exist")
         elif not self.target_tag:
             self.target_tag = transfer_state.target_call_callee_tag
@@ -300,10 +302,10 @@ class Transfer(TransferorDialog):
             self, transferee_call_end(dialog, transfer_state), on_sdp
         )
         if transfer_state.target_call_callee_tag:
-            name = connected_line_header(
+            connected_line = connected_line_header(
                 self.bridge_manager.tracker, transfer_state.target_endpoint
             )
-            self.transferee_offer_reinvite.connected_line_header = name
+            self.transferee_offer_reinvite.connected_line_header = connected_line
         self.transferee_offer_reinvite.send_reinvite()
 
     def answer_pending_offer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:

@@ -52,7 +52,7 @@ class NotifySender:
         """Build and send the NOTIFY that the `notifier` process has asked for, without queuing
         it.
         """
-        watcher, name = notification.watcher, notification.watcher.instance
+        watcher, subscription_id = notification.watcher, notification.watcher.instance
         user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
         try:
             dialog_routing = notification.routing(
@@ -61,11 +61,11 @@ class NotifySender:
         except BadMessage:
             return
         self.worker.counters.add(NOTIFIES, 1)
-        branch_seed = b"%b %d" % (name, notification.cseq)
+        branch_seed = b"%b %d" % (subscription_id, notification.cseq)
         on_result = partial(self._on_notify_result, notification)
         build = partial(notification.build_request, dialog_routing)
         request = NotifyRequest(self.worker, "NOTIFY", branch_seed, build, on_result)
-        self.in_flight_notifies[name] = request
+        self.in_flight_notifies[subscription_id] = request
         request.send_to(dialog_routing.next_hop, dialog_routing.socket)
         if notification.cseq <= MAX_INITIAL_NOTIFY_CSEQ:
             self.worker.transaction_layer.timers.start(
@@ -74,9 +74,9 @@ class NotifySender:
 
     def _on_notify_result(self, completed_notify: Notification, status: int) -> None:
         """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
-        name = completed_notify.watcher.instance
-        self.in_flight_notifies.pop(name, None)
-        notification = self.queued_notifies.pop(name, None)
+        subscription_id = completed_notify.watcher.instance
+        self.in_flight_notifies.pop(subscription_id, None)
+        notification = self.queued_notifies.pop(subscription_id, None)
         if status not in SUBSCRIPTION_ENDING_STATUSES:
             if notification is not None:
                 self._send_now(notification)
@@ -87,7 +87,9 @@ class NotifySender:
                 "NOTIFY to subscriber timed out", watched=completed_notify.aor, contact=contact
             )
         try:
-            self.subscriptions.terminate_silently(completed_notify.aor, name, self.worker.wall_ms)
+            self.subscriptions.terminate_silently(
+                completed_notify.aor, subscription_id, self.worker.wall_ms
+            )
         except ShmError:  # the next failed NOTIFY retries the removal
             self.worker.counters.add(LOCK_TIMEOUTS, 1)
 

@@ -52,11 +52,11 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
         or domains.local_domain_for_host(request.uri.host)
         or b""
     )
-    aor, name = aor_key(request.uri, domain), subscription_id(message.call_id, message.from_tag)
-    existing = subscriptions.find_subscription(aor, name)
+    aor, instance = aor_key(request.uri, domain), subscription_id(message.call_id, message.from_tag)
+    existing = subscriptions.find_subscription(aor, instance)
     if existing is None:
         aor = await _resolve_watched_aor(request, aor) or b""
-        existing = subscriptions.find_subscription(aor, name) if aor else None
+        existing = subscriptions.find_subscription(aor, instance) if aor else None
     if message.to_tag:
         status = (
             0 if existing is not None and _matches_subscription(message, existing, wall) else 481

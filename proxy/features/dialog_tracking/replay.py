@@ -238,13 +238,13 @@ class CallReplay(TimerOwner):
         """
         worker, relay, address = fork.worker, fork.relay, branch.destination
         assert address is not None
-        layer, name, listener = worker.transaction_layer, branch.via_branch, branch.listener
+        layer, via_branch, listener = worker.transaction_layer, branch.via_branch, branch.listener
         branch.resume_after_takeover = None
         if branch.outgoing_cseq:
             increase_cseq(relay, branch.outgoing_cseq - relay.message.cseq)
             fork.original_cseq = relay.original_cseq
         relay.top_via_with_received()
-        invite = relay.build_branch_request(branch.target, name, listener, branch.max_breadth)
+        invite = relay.build_branch_request(branch.target, via_branch, listener, branch.max_breadth)
         call = fork.server_transaction.call_id_hash if relay.topology_hiding is None else 0
         is_ringing = address.uri_target in self.ringing_destinations
         # Timer B would have ended an older branch without a response. If the record is out of date,
@@ -255,7 +255,7 @@ class CallReplay(TimerOwner):
         if may_send and not is_ringing:
             branch.state = CALLING
             client = layer.send_request(
-                name, "INVITE", invite, address, listener, branch, now, call
+                via_branch, "INVITE", invite, address, listener, branch, now, call
             )
         else:
             branch.state = PROCEEDING
@@ -315,11 +315,11 @@ def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target])
     Those that were still waiting for DNS or a push notification start now. Those with a lower
     q-value are queued.
     """
-    rest = [
+    untried = [
         item for item in targets if not any(flow in tried for flow in _outbound_flow_targets(item))
     ]
     current_q = min(item.q for item in tried)
-    parallel = [item for item in rest if item.q >= current_q and fork.open_branch_count]
-    fork.untried_q_value_groups = group_by_q([item for item in rest if item not in parallel])
+    parallel = [item for item in untried if item.q >= current_q and fork.open_branch_count]
+    fork.untried_q_value_groups = group_by_q([item for item in untried if item not in parallel])
     if parallel:
         fork.start(parallel, fork.worker.now)

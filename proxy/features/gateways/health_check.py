@@ -57,9 +57,9 @@ class GatewayProbe(TimerOwner):
     ) -> None:
         """Send an OPTIONS to one of the gateway's addresses and start the timeout."""
         build = partial(build_options_ping, gateway.uri, self.call_id)
-        name = b"%b %d" % (self.call_id, address_index)
+        branch_seed = b"%b %d" % (self.call_id, address_index)
         report = partial(self._on_result, address_index)
-        self.request = ClientRequest(self.worker, "OPTIONS", name, build, report)
+        self.request = ClientRequest(self.worker, "OPTIONS", branch_seed, build, report)
         self.request.addresses, self.request.address_index = addresses, address_index
         self.worker.transaction_layer.timers.start(
             self.worker.now, PROBE_TIMEOUT_S, self, address_index

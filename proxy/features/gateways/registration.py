@@ -139,8 +139,10 @@ class TrunkRegistration:
                 if self.digest_client.challenge_count
                 else STATE_UNREGISTERING
             )
-        name = f"{self.registration.call_id} {self.cseq}".encode()
-        request = RegisterRequest(self.worker, "REGISTER", name, self.build_register, ignore_status)
+        branch_seed = f"{self.registration.call_id} {self.cseq}".encode()
+        request = RegisterRequest(
+            self.worker, "REGISTER", branch_seed, self.build_register, ignore_status
+        )
         request.registration = self
         request.addresses, request.address_index = addresses, self.registration.attempt - 1
         request.send_to(self.entry.uri.encode(), self.entry.socket.encode())

@@ -24,7 +24,7 @@ cdef class AnchoredFork(Fork):
     cdef bint branches_can_share_offer
     cdef list queued_responses
     cdef init_media(self, object media, Message message, Dialog dialog)
-    @cython.locals(message=Message, address=Address, name=bytes, offer=Message, branches=list)
+    @cython.locals(message=Message, address=Address, offer_key=bytes, offer=Message, branches=list)
     cpdef send_branch(self, Branch branch, double now)
     @cython.locals(source=Address, has_no_websocket=bint)
     cdef bytes _offer_key(self, Branch branch, Address address)

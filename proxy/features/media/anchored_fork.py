@@ -63,18 +63,18 @@ class AnchoredFork(Fork):
             self.original_request = message  # the policy has replaced the body
             self.rewritten_offers.clear()
         address = branch.address or branch.resolved_addresses[branch.resolved_address_index]
-        name = self._offer_key(branch, address)
-        offer = self.rewritten_offers.get(name)
+        offer_key = self._offer_key(branch, address)
+        offer = self.rewritten_offers.get(offer_key)
         if offer is not None:
             self.relay.message = offer
             Fork.send_branch(self, branch, now)
             return
         branch.state = RESOLVING_DNS
-        branches = self.branches_awaiting_offer.setdefault(name, [])
+        branches = self.branches_awaiting_offer.setdefault(offer_key, [])
         branches.append(branch)
-        on_rewritten = partial(self._on_offer_rewritten, name)
+        on_rewritten = partial(self._on_offer_rewritten, offer_key)
         if len(branches) == 1 and not self.media_anchor.rewrite_sdp(
-            self.anchored_dialog, self.original_request, on_rewritten, address, name
+            self.anchored_dialog, self.original_request, on_rewritten, address, offer_key
         ):
             on_rewritten(self.original_request)
 

@@ -35,7 +35,7 @@ cdef class MediaAnchor:
         bint is_exact=*) except -1
     cdef bint _on_message_without_sdp(
         self, Dialog dialog, MediaSession session, Message message) except -1
-    @cython.locals(session=MediaSession, name=bytes)
+    @cython.locals(session=MediaSession, session_id=bytes)
     cpdef release_relay_sessions(self, Dialog dialog)
     @cython.locals(current_dialog=Dialog, stats=dict)
     cpdef on_session_deleted(self, Dialog dialog, bytes session_id, str recording, dict ng_response)
@@ -58,7 +58,9 @@ cdef class SdpRewrite:
     cdef bint _select_next_relay(self, MediaSession session) except -1
     cdef _assign_relay(self, str relay_name, MediaSession session)
     cdef send_command(self, MediaSession session)
-    @cython.locals(sender_tag=bytes, receiver_tag=bytes, caller=bytes, name=bytes, command=dict)
+    @cython.locals(
+        sender_tag=bytes, receiver_tag=bytes, caller=bytes, session_id=bytes, command=dict
+    )
     cdef dict _build_command(self, MediaSession session)
     @cython.locals(current_dialog=Dialog, session=MediaSession, rewritten_sdp=bytes, stored=bytes)
     cpdef _on_relay_response(self, dict ng_response)
@@ -66,7 +68,7 @@ cdef class SdpRewrite:
     cdef _store_result(self, MediaSession session, dict ng_response, bytes rewritten_sdp)
     cdef _fail(self)
 
-@cython.locals(name=bytes)
+@cython.locals(session_id=bytes)
 cpdef bytes relay_call_id(Dialog dialog, str session_number)
 cdef dict _offer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)
 cdef dict _answer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)

@@ -142,10 +142,10 @@ class MediaAnchor:
                 and session.offerer == receiver_tag
                 and session.answerer != sender_tag
             ):
-                name = relay_call_id(dialog, session.session_number)
+                session_id = relay_call_id(dialog, session.session_number)
                 self.relay_client.send_command(
                     session.relay_name,
-                    _answer_command(name, receiver_tag, sender_tag, party_sdp.received),
+                    _answer_command(session_id, receiver_tag, sender_tag, party_sdp.received),
                     ignore_response,
                 )
                 session.answerer = sender_tag
@@ -174,16 +174,16 @@ class MediaAnchor:
         session.rollback_sdp = b""
         session.answerer = receiver_tag
         session.sdp_by_tag[sender_tag].received = previous_sdp
-        name = relay_call_id(current_dialog, session.session_number)
+        session_id = relay_call_id(current_dialog, session.session_number)
         if session.previous_relay:
-            self.relay_client.deferred_session_deletes.append((session.relay_name, name))
+            self.relay_client.deferred_session_deletes.append((session.relay_name, session_id))
             session.revert_to_previous_relay()
         else:
             answer = _answer_command(
-                name, sender_tag, receiver_tag, session.sdp_by_tag[receiver_tag].received
+                session_id, sender_tag, receiver_tag, session.sdp_by_tag[receiver_tag].received
             )
             resend_answer = partial(self._resend_answer_command, session.relay_name, answer)
-            offer = _offer_command(name, sender_tag, receiver_tag, previous_sdp)
+            offer = _offer_command(session_id, sender_tag, receiver_tag, previous_sdp)
             self.relay_client.send_command(session.relay_name, offer, resend_answer)
         _store_media_session(current_dialog, session)
 
@@ -219,16 +219,19 @@ class MediaAnchor:
     def release_relay_sessions(self, dialog: Dialog) -> None:
         """Delete an ended call's media relay sessions; this is idempotent."""
         session = load_media_session(dialog)
-        name = relay_call_id(dialog, session.session_number)
+        session_id = relay_call_id(dialog, session.session_number)
         if not session.relay_name:
-            self.on_session_deleted(dialog, name, session.recording_files, {})
+            self.on_session_deleted(dialog, session_id, session.recording_files, {})
         elif not (
-            name in self.pending_deletes or self.relay_client.is_relay_down(session.relay_name)
+            session_id in self.pending_deletes
+            or self.relay_client.is_relay_down(session.relay_name)
         ):
-            self.pending_deletes.add(name)
-            on_deleted = partial(self.on_session_deleted, dialog, name, session.recording_files)
+            self.pending_deletes.add(session_id)
+            on_deleted = partial(
+                self.on_session_deleted, dialog, session_id, session.recording_files
+            )
             self.relay_client.delete_session(
-                session.relay_name, name, on_deleted, dialog_caller_tag(dialog)
+                session.relay_name, session_id, on_deleted, dialog_caller_tag(dialog)
             )
             if session.previous_relay:
                 session.revert_to_previous_relay()
@@ -300,8 +303,8 @@ class SdpRewrite:
             sender_tag, receiver_tag
         )
         if self.is_subsequent_offer or not session.relay_name:
-            name = relay_call_id(self.dialog, session.session_number)
-            self.relay_selector = relay_client.select_relays(name, session.relay_set)
+            session_id = relay_call_id(self.dialog, session.session_number)
+            self.relay_selector = relay_client.select_relays(session_id, session.relay_set)
         if not session.relay_name and not self._select_next_relay(session):
             self._fail()
             return
@@ -357,18 +360,18 @@ class SdpRewrite:
         """
         sender_tag, receiver_tag = sender_receiver_tags(self.message)
         caller = dialog_caller_tag(self.dialog)
-        name = relay_call_id(self.dialog, session.session_number)
+        session_id = relay_call_id(self.dialog, session.session_number)
         profile = session.caller_profile if receiver_tag == caller else session.callee_profile
         transport = self.receiver_address.transport if self.receiver_address else UDP
         command = dict(media_profile_options(profile, transport, self.sdp))
         if self.disables_endpoint_learning:
             command.update(ENDPOINT_LEARNING_OFF_OPTION)
         if session.carries_sdp_answer(self.message):
-            command.update(_answer_command(name, receiver_tag, sender_tag, self.sdp))
+            command.update(_answer_command(session_id, receiver_tag, sender_tag, self.sdp))
             if session.branches and self.message.branch in session.branches.split():
                 command["via-branch"] = self.message.branch
             return command
-        command.update(_offer_command(name, sender_tag, receiver_tag, self.sdp))
+        command.update(_offer_command(session_id, sender_tag, receiver_tag, self.sdp))
         family = session.media_address_family(receiver_tag, self.receiver_address)
         if family:
             command["address-family"] = family
@@ -484,8 +487,8 @@ def relay_call_id(dialog: Dialog, session_number: str) -> bytes:
     It is unique even if the SIP Call-ID is reused, or if the call moves back to a relay that it
     used before.
     """
-    name = dialog.call_id + b"/" + dialog.did
-    return name + b"/" + session_number.encode() if session_number else name
+    session_id = dialog.call_id + b"/" + dialog.did
+    return session_id + b"/" + session_number.encode() if session_number else session_id
 
 
 def _offer_command(

@@ -35,8 +35,8 @@ def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
 
 def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
-    name = relay_call_id(dialog, load_media_session(dialog).session_number)
-    return {"command": command, "call-id": name, "from-tag": tag}
+    session_id = relay_call_id(dialog, load_media_session(dialog).session_number)
+    return {"command": command, "call-id": session_id, "from-tag": tag}
 
 
 def on_play_response(media: MediaAnchor, relay_name: str, ng_response: NgResponse | None) -> None:

@@ -76,11 +76,15 @@ async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> boo
             request, call, b"sip:" + pickup_user.aor if pickup_user else b""
         )
         return True
-    name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, call_role.leg.tag)
+    replaces = b"%b;to-tag=%b;from-tag=%b;early-only" % (
+        call.call_id,
+        caller.tag,
+        call_role.leg.tag,
+    )
     hiding_state = hiding_state_of_leg(call, call_role.leg)
     if hiding_state is not None:
-        name = external_dialog_ref(worker.signer, hiding_state, False, name)
-    request.add_header(b"Replaces", name)
+        replaces = external_dialog_ref(worker.signer, hiding_state, False, replaces)
+    request.add_header(b"Replaces", replaces)
     request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
     return True

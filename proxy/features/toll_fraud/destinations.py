@@ -310,10 +310,12 @@ def _has_trusted_party_route_param(relay: Relay) -> bool:
     Gateways count as trusted hosts. The proof is a signed parameter that this server put into its
     Record-Route.
     """
-    name = TRUSTED_CALLEE_PARAM if relay.from_caller else TRUSTED_CALLER_PARAM
+    param_prefix = TRUSTED_CALLEE_PARAM if relay.from_caller else TRUSTED_CALLER_PARAM
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
-    return contains_text(relay.flow_tokens, _trusted_party_route_param(relay, name, caller_tag))
+    return contains_text(
+        relay.flow_tokens, _trusted_party_route_param(relay, param_prefix, caller_tag)
+    )
 
 
 def is_dialog_record_missing(relay: Relay) -> bool:

@@ -21,7 +21,7 @@ cdef class DecodedB2buaTag:
 cpdef DecodedB2buaTag decode_b2bua_tag(Signer signer, bytes tag)
 @cython.locals(party=DecodedB2buaTag)
 cpdef bytes internal_tag(Signer signer, bytes tag)
-@cython.locals(did=bytes, name=bytes, cached=bytes)
+@cython.locals(did=bytes, cache_key=bytes, cached=bytes)
 cpdef bytes external_tag(Signer signer, TopologyHidingState hiding_state, bytes party, bytes tag)
 @cython.locals(changes=dict, caller=bytes)
 cpdef dict external_dialog_id_changes(

@@ -82,13 +82,13 @@ def external_tag(
     if not hiding_state.is_b2bua or not tag:
         return tag
     did = hiding_state.dialog_id()
-    name = party + b"\0" + did + b"\0" + tag
-    cached = signer.masked_call_id_and_tag_cache.get(name)
+    cache_key = party + b"\0" + did + b"\0" + tag
+    cached = signer.masked_call_id_and_tag_cache.get(cache_key)
     if cached is None:
         cached = TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [party, did, tag])
         if len(cached) > MAX_FROM_TO_TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
-        put_in_bounded_cache(signer.masked_call_id_and_tag_cache, name, cached)
+        put_in_bounded_cache(signer.masked_call_id_and_tag_cache, cache_key, cached)
     return cached
 
 

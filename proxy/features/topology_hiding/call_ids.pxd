@@ -9,7 +9,7 @@ cdef bytes CALL_ID_ENCRYPTION_CONTEXT, WORKER_AFFINITY_SUFFIX_ALPHABET
 cdef int MAX_CALL_ID_BYTES, ASCII_CODE_COUNT
 cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARD_COUNT
 
-@cython.locals(name=bytes, cached=bytes, texts=list)
+@cython.locals(cache_key=bytes, cached=bytes, texts=list)
 cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller_tag)
 @cython.locals(
     letters=Bytes, count=int, i=int, j=int, partial_hash="unsigned int",

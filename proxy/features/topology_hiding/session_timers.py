@@ -74,12 +74,12 @@ def strip_timer_headers(message: Message) -> HeaderLineChanges:
         changes |= dict.fromkeys(header_line_indexes(message, header))
     for header in (SUPPORTED, REQUIRE):
         for index in header_line_indexes(message, header):
-            rest = [
-                comma
-                for comma in split_commas(message.value(index))
-                if comma.lower() != TIMER_OPTION_TAG
+            other_options = [
+                option
+                for option in split_commas(message.value(index))
+                if option.lower() != TIMER_OPTION_TAG
             ]
-            changes[index] = b", ".join(rest) or None
+            changes[index] = b", ".join(other_options) or None
     return changes
 
 

@@ -508,7 +508,7 @@ class InDialogSender:
             self._send_to_local_leg(record, leg, method, cseq, on_status, content, on_response)
             return
         party = CallEndpoint(record.key, b"", leg.tag, to_caller)
-        name = via_branch_seed(party, method, cseq)
+        branch_seed = via_branch_seed(party, method, cseq)
         try:
             routing = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
@@ -524,7 +524,7 @@ class InDialogSender:
             )
             return externalize_request(self.worker.signer, record, leg, to_caller, datagram)
 
-        request = InDialogRequest(self.worker, method, name, build, on_status)
+        request = InDialogRequest(self.worker, method, branch_seed, build, on_status)
         request.on_response, request.internal_cseq = on_response, cseq
         request.destination_check = partial(
             is_generated_request_allowed, self.worker, record, leg, to_caller, method

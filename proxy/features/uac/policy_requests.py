@@ -136,9 +136,11 @@ class PolicyRequestSender(Pending):
             self.finish(self.best_result)
         for target in targets:
             self.worker.counters.add(OWN_REQUESTS, 1)
-            name = self.call_id + b" " + target.uri + b" " + target.received + target.path
+            branch_seed = self.call_id + b" " + target.uri + b" " + target.received + target.path
             build = partial(self._build_request, target)
-            branch = PolicyRequestBranch(self.worker, self.request_spec.method, name, build, self)
+            branch = PolicyRequestBranch(
+                self.worker, self.request_spec.method, branch_seed, build, self
+            )
             branch.destination_check = partial(
                 is_generated_request_to_binding_allowed, self.worker, target, branch.method
             )
@@ -164,15 +166,15 @@ class PolicyRequestSender(Pending):
     def _build_request(
         self, target: Target, method: str, via: bytes, local_hostport: bytes
     ) -> bytes:
-        request_spec, name = self.request_spec, method.encode()
+        request_spec, method_name = self.request_spec, method.encode()
         lines = [
-            b"%b %b SIP/2.0\r\n" % (name, target.uri),
+            b"%b %b SIP/2.0\r\n" % (method_name, target.uri),
             via,
             b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
             b"Route: " + target.path + b"\r\n" if target.path else b"",
             b"From: <%b>;tag=%b\r\n" % (request_spec.from_uri, self.from_tag),
             b"To: <%b>\r\n" % (request_spec.to_uri or request_spec.uri),
-            b"Call-ID: %b\r\nCSeq: 1 %b\r\n" % (self.call_id, name),
+            b"Call-ID: %b\r\nCSeq: 1 %b\r\n" % (self.call_id, method_name),
             b""
             if method == "MESSAGE" or _CONTACT_HEADER.search(request_spec.headers)  # RFC 3428 §4
             else b"Contact: <sip:%b>\r\n" % local_hostport,
