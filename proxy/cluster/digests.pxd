@@ -35,7 +35,7 @@ cdef class AntiEntropyDigests:
     @cython.locals(record=tuple, table="unsigned int", key=bytes)
     cpdef int prefetch_records(self, list records) except -1
     @cython.locals(
-        old_live="unsigned long long", fingerprints=FingerprintTable,
+        old_live="unsigned long long", live_table=FingerprintTable,
         old_tombstones="unsigned long long", change="unsigned long long", offset=Py_ssize_t,
         p="unsigned char *", change_kind=int,
     )

@@ -133,9 +133,9 @@ class AntiEntropyDigests:
         The record is identified by the hash of its key. The other arguments and the result are
         those of `AntiEntropyDigests.update_record`.
         """
-        fingerprints = self._live_record_fingerprints
-        offset = fingerprints.find_entry_offset(key_hash)
-        old_live = fingerprints.fingerprint_at_offset(offset)
+        live_table = self._live_record_fingerprints
+        offset = live_table.find_entry_offset(key_hash)
+        old_live = live_table.fingerprint_at_offset(offset)
         old_tombstones = (
             self._tombstone_fingerprints.get(key_hash, 0) if self._tombstone_fingerprints else 0
         )
@@ -143,10 +143,10 @@ class AntiEntropyDigests:
             return 0
         change_kind = (
             _ONLY_DELTA_FIELDS_CHANGED
-            if static_hash and fingerprints.static_hash_at_offset(offset) == static_hash
+            if static_hash and live_table.static_hash_at_offset(offset) == static_hash
             else _RECORD_CHANGED
         )
-        fingerprints.write_entry(offset, key_hash, live_hash, static_hash)
+        live_table.write_entry(offset, key_hash, live_hash, static_hash)
         if tombstone_hash:
             self._tombstone_fingerprints[key_hash] = tombstone_hash
         elif old_tombstones:
