@@ -51,12 +51,12 @@ def select_gateways(
     if turn is None:
         selector = feature.create_gateway_selector(gateway_set, worker, key, resource)
         in_order = iter(partial(selector.next_gateway, worker.wall_ms), None)
-        chosen = [gateway for gateway in in_order if gateway in available]
+        ordered = [gateway for gateway in in_order if gateway in available]
     else:
-        chosen = _round_robin_order(available, turn)
+        ordered = _round_robin_order(available, turn)
     if skip != "unavailable":
-        chosen += [gateway for gateway in usable if gateway not in available]
-    selections = [Routes([gateway]) for gateway in chosen]
+        ordered += [gateway for gateway in usable if gateway not in available]
+    selections = [Routes([gateway]) for gateway in ordered]
     for routes in selections:
         routes.set_name = "" if isinstance(gateways, Routes) else gateways
     return selections

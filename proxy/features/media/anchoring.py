@@ -470,9 +470,9 @@ class SdpRewrite:
             self.callback(None)
             return
         if session.relay_name:  # it may have received the offer, and only its response was lost
-            name = relay_call_id(self.dialog, session.session_number)
+            session_id = relay_call_id(self.dialog, session.session_number)
             self.media_anchor.relay_client.deferred_session_deletes.append(
-                (session.relay_name, name)
+                (session.relay_name, session_id)
             )
         self.dialog.edit_encoded_record(partial(_copy_without_media_session, {}))
         self.callback(self.message)
