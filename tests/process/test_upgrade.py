@@ -184,7 +184,7 @@ def test_upgrade_to_version_with_more_roles_and_counters(running, programs):
     wait_for(lambda: running.children().keys() == before.keys(), WAIT_TIMEOUT_S)
     assert versions(running) == {"1"}
     # The new role starts, but another process fails, so the new role is removed again.
-    control = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
+    control = {"control/process": ("asyncio.run(_serve(process_context))", "1 / 0")}
     programs.install("2-more", {**with_more('"workers.timekeeper.process"'), **control})
     upgrade(running, "version 2-more: control could not start")
     wait_for(lambda: versions(running) == {"1"}, WAIT_TIMEOUT_S)
@@ -209,14 +209,14 @@ def test_failure_after_validation_is_rolled_back(running, programs):
     assert "version 2: ValueError('too bad')" in running.log
     assert running.children() == before
     # A version whose workers fail to start.
-    point = "    worker = UdpWorker(child, SystemPoller)\n"
+    point = "    worker = UdpWorker(process_context, SystemPoller)\n"
     programs.install("3", {"udp/process": (point, point + "    raise ValueError('too bad')\n")})
     upgrade(running, "upgrade failed")
     assert re.search("version 3: new workers: udp worker [456] could not start", running.log)
     wait_for(lambda: running.children() == before, WAIT_TIMEOUT_S)
     assert versions(running) == {"1"}
     # A version that fails after its workers are serving, so they are replaced again.
-    programs.install("4", {"control/process": ("asyncio.run(_serve(child))", "1 / 0")})
+    programs.install("4", {"control/process": ("asyncio.run(_serve(process_context))", "1 / 0")})
     upgrade(running, "upgrade failed")
     assert "version 4: control could not start" in running.log
     wait_for(lambda: versions(running) == {"1"}, WAIT_TIMEOUT_S)
