@@ -257,8 +257,7 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     is_loose_routed = scope.may_have_fact(Fact.NEXT_HOP_FROM_LOOSE_ROUTE)
     report_ack_ignores_destination(scope, SEVERITY_ROUTING if is_loose_routed else SEVERITY_MINOR)
     _emit_clear_loose_route_next_hop(scope)
-    is_exact = is_filtered and not uri
-    scope.return_code = LOOKUP_FAILURE_RETURN_CODE if is_exact else PythonExpression("-1", INT_TYPE)
+    scope.return_code = PythonExpression("-1", INT_TYPE) if uri else LOOKUP_FAILURE_RETURN_CODE
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.URI_OR_NEXT_HOP_CHANGED, Fact.MULTIPLE_BRANCHES)
     options = ", limit=1" * is_single + ", any_method=True" * (not is_filtered)
     return PythonExpression(f"lookup(request{uri}{options})", BOOL_TYPE)

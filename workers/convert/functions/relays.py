@@ -372,7 +372,7 @@ def _convert_new_transaction(scope: TranslationScope, call: Call) -> PythonExpre
     is_call = scope.context == REQUEST_ROUTE_CONTEXT and "INVITE" in scope.flow_state.methods
     if scope.is_kamailio and is_call and "t_on_failure" in scope.script_text:
         scope.emit_line("save_first_target(request)")
-    return scope.skip_statement("sipherd creates transactions by itself")
+    return scope.skip_statement("sipherd creates and ends transactions by itself")
 
 
 def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
