@@ -125,10 +125,7 @@ def _convert(
     settings = SettingsBuilder(
         report, preprocessor.defines, script.parent, preprocessor.is_kamailio, interfaces
     )
-    routes = (
-        preprocessor.lines[route_block.first_line : route_block.last_line + 1]
-        for route_block in parsed.blocks
-    )
+    routes = (preprocessor.lines[block.first_line : block.last_line + 1] for block in parsed.blocks)
     routes_text = "\n".join(strip_comments(line.text) for lines in routes for line in lines)
     settings.convert_global_settings(parsed.settings, routes_text)
     translator, route_report = translate_routes(
@@ -146,13 +143,10 @@ def _convert(
     _report_unconverted_lines(parsed, report)
     remarks = [NOTE_PRELOADED_ROUTE] if policy_builder.rejects_preloaded_route else []
     remarks += [NOTE_SQL_LIMITS] * (".sql_query(" in policy)
-    if not settings.listeners:
-        remarks.append(NOTE_NO_LISTEN_ADDRESS)
+    remarks += [NOTE_NO_LISTEN_ADDRESS] * (not settings.listeners)
     remarks += add_required_settings(settings, policy, translator.constants)
-    if (
-        settings.get_setting("dialog", "enabled")
-        and _BYE_AT_TIMEOUT_KEY not in translator.constants
-    ):
+    sends_bye = _BYE_AT_TIMEOUT_KEY in translator.constants
+    if settings.get_setting("dialog", "enabled") and not sends_bye:
         remarks.append(NOTE_MAXIMUM_CALL_DURATION)
     line_reports = _collect_line_reports(preprocessor, report, source)
     gaps = _list_general_problems(settings, policy)

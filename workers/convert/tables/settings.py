@@ -176,31 +176,30 @@ SETTING_TABLE_TEXT: Final = """
 routing.py | policy
     usrloc.nat_bflag dialog.dlg_flag dialog.timeout_avp tm.fr_inv_timer_avp tm.fr_timer_avp
     dispatcher.hash_pvar dispatcher.flags dispatcher.use_default dispatcher.force_dst
-    registrar.append_branches topoh.mask_callid topoh.so topos.so
-    topology_hiding.th_callid_prefix mid_registrar.mode mid_registrar.insertion_mode
-    permissions.peer_tag_avp pv.varset pv.shvset regex.pcre_caseless regex.pcre_multiline
-    regex.pcre_dotall regex.pcre_extended http_client.connection_timeout http_client.query_result
-    rest_client.curl_timeout auth.password_spec auth.calculate_ha1 auth_db.password_column
-    auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
-    dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
-    drouting.gw_attrs_avp drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain
-    dispatcher.xavp_dst dispatcher.xavp_ctx dispatcher.dst_avp dispatcher.cnt_avp dispatcher.grp_avp
-    max_while_loops auth.use_domain registrar.method_filtering registrar.case_sensitive
-    alias_db.use_domain
-    cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
+    registrar.append_branches topoh.mask_callid topoh.so topos.so topology_hiding.th_callid_prefix
+    mid_registrar.mode mid_registrar.insertion_mode permissions.peer_tag_avp pv.varset pv.shvset
+    regex.pcre_caseless regex.pcre_multiline regex.pcre_dotall regex.pcre_extended
+    http_client.connection_timeout http_client.query_result rest_client.curl_timeout
+    auth.password_spec auth.calculate_ha1 auth_db.password_column auth_db.user_column
+    auth_db.domain_column auth_db.load_credentials dialog.send_bye dialplan.attrs_pvar
+    dispatcher.attrs_avp tm.disable_6xx_block drouting.gw_attrs_avp drouting.gw_id_avp
+    uri.use_domain uri_db.use_domain speeddial.use_domain dispatcher.xavp_dst dispatcher.xavp_ctx
+    dispatcher.dst_avp dispatcher.cnt_avp dispatcher.grp_avp max_while_loops auth.use_domain
+    registrar.method_filtering registrar.case_sensitive alias_db.use_domain cfgutils.shvset
+    auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain dialog.ka_timer
+    dialog.ka_interval=0
 sipherd does the same | nothing
     dns_use_search_list=1 check_via=0 enable_sctp=0 disable_sctp=1 sip_warning=0 server_signature=0
-    dialog.ka_interval=0 usrloc.cluster_mode=none tcp_accept_no_cl=0 dns=0 rev_dns=0
-    mhomed=1 auto_bind_ipv6=0 disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1
-    dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 disable_dns_blacklist=1
-    tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1 tm.noisy_ctimer=1
-    tm.auto_inv_100=1 tm.remap_503_500=1 tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500
-    tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000 tm.blst_503=0 tm.reparse_invite=1
-    rr.enable_double_rr=1 rr.add_username=0 registrar.disable_gruu=1
-    registrar.gruu_enabled=0 drouting.use_partitions=0
-    registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0
-    acc.early_media=0 acc.report_ack=0 acc.cdr_enable=0 acc.cdr_on_failed=1 drouting.sort_order=0
-    acc.cdr_log_enable=0 nathelper.ping_nated_only=1 nathelper.sipping_method=OPTIONS
+    usrloc.cluster_mode=none tcp_accept_no_cl=0 dns=0 rev_dns=0 mhomed=1 auto_bind_ipv6=0
+    disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1 dns_srv_loadbalancing=1
+    disable_503_translation=0 tcp_accept_aliases=0 disable_dns_blacklist=1 tm.failure_reply_mode=3
+    tm.onreply_avp_mode=1 tm.auto_100trying=1 tm.noisy_ctimer=1 tm.auto_inv_100=1 tm.remap_503_500=1
+    tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500 tm.T2_timer=4000 tm.retr_timer1=500
+    tm.retr_timer2=4000 tm.blst_503=0 tm.reparse_invite=1 rr.enable_double_rr=1 rr.add_username=0
+    registrar.disable_gruu=1 registrar.gruu_enabled=0 drouting.use_partitions=0
+    registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0 acc.early_media=0
+    acc.report_ack=0 acc.cdr_enable=0 acc.cdr_on_failed=1 drouting.sort_order=0 acc.cdr_log_enable=0
+    nathelper.ping_nated_only=1 nathelper.sipping_method=OPTIONS
     nat_traversal.keepalive_method=OPTIONS dispatcher.ds_ping_method=OPTIONS
     dispatcher.ds_probing_mode=1 drouting.probing_method=OPTIONS uac.restore_mode=auto
     load_balancer.probing_method=OPTIONS domain.register_myself=1 dialog.track_cseq_updates=1
@@ -211,8 +210,8 @@ sipherd does the same | nothing
     siptrace.hep_mode_on=1 siptrace.trace_to_database=0 acc.cdr_expired_dlg_enable=1
     siptrace.hep_version=3 siptrace.duplicate_with_hep=1 acc.cdr_start_on_confirmed=1
     dispatcher.xavp_*_mode=0 acc.detect_direction=0 drouting.use_domain=1 path.use_received=0
-    ratelimit.default_algorithm=TAILDROP http_client.verify_peer=1
-    http_client.verify_host=2 rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1
+    ratelimit.default_algorithm=TAILDROP http_client.verify_peer=1 http_client.verify_host=2
+    rest_client.ssl_verifypeer=1 rest_client.ssl_verifyhost=1
 this is the default, which the conversion assumes | nothing
     cfgengine=native cfgengine=default nathelper.nat_addr_mode=1 uac.reg_active=1 phone2tel=1
     http_client.httpredirect=0 tm.unmatched_cancel=0 usrloc.expires_type=0 auth.one_time_nonce=0
@@ -224,20 +223,20 @@ tunes the old server's processes, memory, caches or database access | nothing
     fork=1 mpath loadpath rundir run_dir workdir wdir disable_core_dump maxbuffer socket_workers
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
     tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
-    dns_retr_no dns_retr_time pv_buffer_* shm_* mlock_pages tcp_*wq_max tls.*_wq_max
-    tm.wt_timer tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
-    permissions.db_mode permissions.load_backends avpops.buf_size cfgutils.lock_*_size
-    *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
-    *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
+    dns_retr_no dns_retr_time pv_buffer_* shm_* mlock_pages tcp_*wq_max tls.*_wq_max tm.wt_timer
+    tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
+    permissions.db_mode permissions.load_backends avpops.buf_size cfgutils.lock_*_size *.*hash_size
+    *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem* *.version_table
+    *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
     tm.reparse_on_dns_failover proto_*.*_max_msg_chunks dialog.db_fetch_rows db_*.auto_reconnect
-    tls_threads_mode dialog.ka_timer db_max_async_connections exit_timeout async.workers
-    dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle
-    rest_client.max_async_transfers rest_client.connect_poll_interval http_client.keep_connections
-    dialog.wait_ack auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache
-    auth.nc_array_* auth.nid_pool_no auth.otn_in_flight_* usrloc.db_timer_clean uac.reg_gc_interval
-    usrloc.restart_persistency=load-from-sql dialog.end_timeout nathelper.natping_p*
-    topos.db_url topos.storage topos_redis.* db_*.timeout
+    tls_threads_mode db_max_async_connections exit_timeout async.workers dispatcher.ds_timer_mode
+    uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle rest_client.max_async_transfers
+    rest_client.connect_poll_interval http_client.keep_connections dialog.wait_ack
+    auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache auth.nc_array_*
+    auth.nid_pool_no auth.otn_in_flight_* usrloc.db_timer_clean uac.reg_gc_interval
+    usrloc.restart_persistency=load-from-sql dialog.end_timeout nathelper.natping_p* topos.db_url
+    topos.storage topos_redis.* db_*.timeout
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
     rr.enable_socket_mismatch_warning acc.cdr_facility pike.pike_log_level tls.tls_log tls.tls_debug
@@ -266,8 +265,8 @@ sipherd adds no Server or User-Agent header | missing comfort
 changes only text that peers treat as opaque, or an internal key | nothing
     rr.enable_full_lr dialog.rr_param auth.secret tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
     rr.append_fromtag uac.restore_passwd topoh.mask_key topoh.mask_ip topoh.?param_* topoh.*_prefix
-    topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_*
-    dns rev_dns tm.syn_branch
+    topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_* dns
+    rev_dns tm.syn_branch
 a phone's connection stays open while it is registered | nothing
     registrar.tcp_persistent_flag mid_registrar.tcp_persistent_flag
 sipherd has its own TCP keepalives and WebSocket pings | nothing
@@ -332,8 +331,8 @@ sipherd writes one CDR per call: see docs/billing.md | missing records
 sipherd traces all messages, and only to [trace] hep | missing records
     siptrace.* tracer.* proto_hep.* sipdump.*
 check request.certificate_names in the policy, and set [tls] client_ca | missing safety
-    tls.require_certificate tls_require_client_certificate
-    tls_require_certificate tls.server_require_certificate
+    tls.require_certificate tls_require_client_certificate tls_require_certificate
+    tls.server_require_certificate
 compare with the options in [tls] | missing safety
     tls.* tls_mgm.* tls_*
 [listen] ws, wss | websocket
@@ -357,16 +356,16 @@ only BLF is supported: see request.accept_subscription() | missing calls
 # Loading one of these only makes functions, variables, transports or parameters available.
 MODULES_WITHOUT_OWN_BEHAVIOR: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
-cfgutils corex counters db_mysql db_postgres db_sqlite db_text debugger dialog dialplan dispatcher
-db_flatstore db_http db_mongodb db_redis janssonrpcc keepalive mangler sip_i sst uuid xml
-diversion domain drouting enum event_route event_routing exec fraud_detection geoip2 gflags group
-htable http_async_client http_client ipops jansson json kemix kex lcr load_balancer math mathops
-maxfwd mid_registrar mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path stun
-pdt permissions pike pipelimit proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss
-pv ratelimit regex registrar rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sdpops
-secfilter secsipid signaling sipmsgops siptrace siputils sl speeddial sqlops statistics tcpops
-textops textopsx tls tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac
-uac_auth uac_redirect uac_registrant uri uri_db userblacklist userblocklist usrloc utils xlog
+cfgutils corex counters db_flatstore db_http db_mongodb db_mysql db_postgres db_redis db_sqlite
+db_text debugger dialog dialplan dispatcher diversion domain drouting enum event_route event_routing
+exec fraud_detection geoip2 gflags group htable http_async_client http_client ipops jansson
+janssonrpcc json keepalive kemix kex lcr load_balancer mangler math mathops maxfwd mid_registrar
+mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path pdt permissions pike pipelimit
+proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss pv ratelimit regex registrar
+rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sdpops secfilter secsipid signaling sip_i
+sipmsgops siptrace siputils sl speeddial sqlops sst statistics stun tcpops textops textopsx tls
+tls_openssl tls_wolfssl tm tmx topology_hiding tracer tsilo uac uac_auth uac_redirect uac_registrant
+uri uri_db userblacklist userblocklist usrloc utils uuid xlog xml
 """
 
 # What applies if a script loads a module without setting a parameter, where sipherd's default is
@@ -422,9 +421,7 @@ _WILDCARD_SETTING_NAMES: Final = [name for name in SETTING_MAP if "*" in name or
 
 
 def find_setting(name: str, value: str) -> NameMapping:
-    """Return the conversion rule for a script setting; a rule that only reports it if it is
-    unknown.
-    """
+    """Return the conversion rule for a script setting; for an unknown one, a rule to report it."""
     for key in (f"{name}={value}", name):
         if key in SETTING_MAP:
             return SETTING_MAP[key]
