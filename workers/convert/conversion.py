@@ -84,7 +84,8 @@ def _list_general_problems(settings: SettingsBuilder, policy: str) -> list[str]:
         gaps.append(NOTE_NO_DATABASE)
     if settings.is_kamailio and re.search(r"(?i)sql_query\(\s*.*\b(?:location|dialog)\b", policy):
         gaps.append("Change the SQL queries of location or dialog: sipherd writes neither table.")
-    calls_over_tls = re.search(r"(?i)transport=tls|sips:", policy + settings.render_toml(""))
+    destinations = settings.route_blocks_source + settings.render_toml("")
+    calls_over_tls = re.search(r"(?i)transport=tls|sips:|relay_to_tls", destinations)
     if calls_over_tls and settings.is_kamailio and settings.get_setting("tls", "verify_servers"):
         gaps.append("Check the TLS destinations: their certificates must now name their hosts.")
     if values.keys() & {"topoh.so", "topos.so"} and "hide_topology(" not in policy:

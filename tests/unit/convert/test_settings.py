@@ -332,3 +332,16 @@ def test_included_file_with_an_absolute_path_is_found_below_the_script(tmp_path)
     (tmp_path / "parts/site.cfg").write_text("children=7")
     head = '#!subst "/NAME/site/"\ninclude_file "/etc/sip/parts/NAME.cfg"'
     assert convert_settings(tmp_path, head + MAIN)[0]["workers"] == {"udp": 7}
+
+
+def test_tls_options_stay_while_the_certificate_is_missing(tmp_path):
+    head = f'{KAMAILIO}listen=tls:10.0.0.1\nloadmodule "tls.so"\n'
+    settings, _ = convert_settings(tmp_path, head + modparam("tls.certificate", "none.pem") + MAIN)
+    assert (settings["tls"], lint_errors(tmp_path)) == ({"verify_servers": False}, [])
+
+
+@pytest.mark.parametrize(("transport", "is_complete"), [("tcp", True), ("tls", False)])
+def test_verified_tls_destinations_must_be_checked(tmp_path, transport, is_complete):
+    (tmp_path / "dispatcher.list").write_text(f"1 sip:192.0.2.50;transport={transport}\n")
+    head = KAMAILIO + 'loadmodule "dispatcher.so"\n' + modparam("tls.verify_certificate", 1)
+    assert ("NOT" not in convert_text(tmp_path, head + MAIN).summary) == is_complete

@@ -244,7 +244,8 @@ class SettingsBuilder:
         """Return the complete text of sipherd.toml."""
         out = [f"# {_replace_forbidden_characters(title)}"]
         order = list(Config.model_fields)
-        for section in sorted(self.sections, key=lambda name: order.index(name.split(".")[0])):
+        filled = filter(self.sections.get, self.sections)
+        for section in sorted(filled, key=lambda name: order.index(name.split(".")[0])):
             out += ["", f"[{section}]"]
             for key, (value, comment) in self.sections[section].items():
                 line = f"{key} = {_format_toml_value(value)}"

@@ -110,7 +110,7 @@ def _comment_out_tls_without_certificate(builder: SettingsBuilder) -> None:
     """Comment out the TLS and WSS listeners if no certificate was found."""
     if builder.get_setting("tls", "certificate"):
         return
-    builder.sections.pop("tls", None)
+    builder.sections.get("tls", {}).pop("key", None)
     for transport in ("tls", "wss"):
         if addresses := builder.get_list_setting("listen", transport):
             builder.pending_tls_listeners[transport] = addresses
