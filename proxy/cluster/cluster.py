@@ -144,7 +144,7 @@ class Cluster:
         link = self.link_by_peer.get(frame.sender_node_id)
         if frame.cluster_id != self.settings.cluster or link is None:
             raise BadClusterFrame(
-                f"a frame of node {frame.sender_node_id} in cluster {frame.cluster_id}"
+                f"unexpected sender: node {frame.sender_node_id} in cluster {frame.cluster_id}"
             )
         if frame.destination_node_id != self.settings.node:
             self._relay_frame(frame, now)
@@ -169,7 +169,7 @@ class Cluster:
             FrameKind.BYE,
         )
         if not can_relay or frame.relay_hop_count or not self.settings.allows_relay_via_peers:
-            raise BadClusterFrame(f"a frame for node {frame.destination_node_id}")
+            raise BadClusterFrame(f"the frame is addressed to node {frame.destination_node_id}")
         if self.enabled and self.membership.has_two_way_link(frame.destination_node_id, now):
             self.outbox.queue_relayed_frame(frame)
 

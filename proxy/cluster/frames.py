@@ -139,7 +139,7 @@ def decode(data: bytes) -> Frame:
     """Parse and validate a cluster frame; raise `BadClusterFrame` if it is malformed."""
     size = len(data)
     if not FRAME_HEADER_BYTES <= size <= bounds.MAX_CLUSTER_FRAME_BYTES:
-        raise BadClusterFrame(f"a frame of {size} bytes")
+        raise BadClusterFrame(f"invalid frame size: {size} bytes")
     fields = FRAME_HEADER_STRUCT.unpack_from(data)
     magic, version, kind, header, cluster, sender, destination, hops, _, _ = fields[:10]
     length, epoch, sequence, body_sum, head_sum = fields[10:]
@@ -150,14 +150,16 @@ def decode(data: bytes) -> Frame:
         or not FRAME_HEADER_BYTES <= header <= size
         or header + length != size
     ):
-        raise BadClusterFrame(f"a frame of version {version}, {header} and {length} bytes")
+        raise BadClusterFrame(
+            f"invalid frame: version {version}, header size {header}, body size {length}"
+        )
     if crc32(data[: FRAME_HEADER_BYTES - 4]) != head_sum:
         raise BadClusterFrame("the checksum of a frame's header is wrong")
     body = data[header:]
     if crc32(body) != body_sum:
         raise BadClusterFrame("the checksum of a frame's body is wrong")
     if sender == 0 or epoch == 0:
-        raise BadClusterFrame("a frame without a sender")
+        raise BadClusterFrame("the frame has no sender")
     return Frame(kind, cluster, sender, destination, epoch, sequence, body, hops)
 
 
@@ -196,7 +198,7 @@ def decode_records(data: bytes, offset: int) -> list[ReplicatedRecord]:
     count = get_u32(p, offset)
     offset += 4
     if count > MAX_RECORDS_PER_CLUSTER_FRAME:
-        raise BadClusterFrame(f"a frame of {count} records")
+        raise BadClusterFrame(f"invalid record count: {count}")
     records: list[ReplicatedRecord] = []
     for _ in range(count):
         if offset + RECORD_HEADER_BYTES > size:
@@ -205,11 +207,9 @@ def decode_records(data: bytes, offset: int) -> list[ReplicatedRecord]:
         key_size = p[offset + 6] | p[offset + 7] << 8
         body_size = get_u32(p, offset + 8)
         if key_size > MAX_RECORD_KEY_BYTES or body_size > MAX_RECORD_BODY_BYTES:
-            raise BadClusterFrame(
-                f"a record with a key of {key_size} and a body of {body_size} bytes"
-            )
+            raise BadClusterFrame(f"invalid record: key size {key_size}, body size {body_size}")
         if RECORD_HEADER_BYTES + key_size + body_size > length or length > size - offset:
-            raise BadClusterFrame(f"a record of {length} bytes that does not fit")
+            raise BadClusterFrame(f"a record of {length} bytes does not fit into its frame")
         key_at = offset + RECORD_HEADER_BYTES
         body_at = key_at + key_size
         records.append((p[offset + 4], data[key_at:body_at], data[body_at : body_at + body_size]))

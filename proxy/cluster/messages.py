@@ -404,7 +404,7 @@ class ClusterHeartbeat(NamedTuple):
             count,
         ) = unpack(_HEARTBEAT_STRUCT, body, 0)
         if count > bounds.MAX_CLUSTER_NODES:
-            raise BadClusterFrame(f"a node with {count} neighbours")
+            raise BadClusterFrame(f"too many neighbours: {count}")
         offset = _HEARTBEAT_STRUCT.size
         neighbours = []
         for _ in range(count):
@@ -438,7 +438,7 @@ class ClusterHeartbeat(NamedTuple):
         """
         count = int.from_bytes(read_bytes(body, offset, 2), "little")
         if count > bounds.MAX_SHARING_TAGS:
-            raise BadClusterFrame(f"a node with {count} sharing tags")
+            raise BadClusterFrame(f"too many sharing tags: {count}")
         offset += 2
         tags = []
         for _ in range(count):
@@ -472,7 +472,7 @@ class CountsReport(NamedTuple):
         """Parse a COUNTS frame body."""
         entry_count = int.from_bytes(read_bytes(body, 0, 2), "little")
         if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadClusterFrame(f"a frame of {entry_count} counts")
+            raise BadClusterFrame(f"invalid number of counters: {entry_count}")
         offset = 2
         counts = []
         for _ in range(entry_count):
@@ -507,7 +507,7 @@ def read_bytes(body: bytes, offset: int, length: int) -> bytes:
 def _decode_sharing_tag_name(name: bytes) -> str:
     """Decode a sharing tag name; raise `BadClusterFrame` if it is invalid."""
     if not 0 < len(name) <= bounds.MAX_SHARING_TAG_BYTES:
-        raise BadClusterFrame(f"a sharing tag name of {len(name)} bytes")
+        raise BadClusterFrame(f"invalid sharing tag name of {len(name)} bytes")
     try:
         return name.decode()
     except UnicodeDecodeError:

@@ -74,7 +74,7 @@ class QuotaReportMessage(NamedTuple):
         """Parse the body of a gateway quota report (a QUOTA_REPORT frame)."""
         leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER, body, 0)
         if number > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadClusterFrame(f"a quota frame for {number} gateways")
+            raise BadClusterFrame(f"invalid number of gateway quotas: {number}")
         offset = _QUOTA_REPORT_HEADER.size
         reports = []
         for _ in range(number):
@@ -125,7 +125,7 @@ class QuotaAssignmentMessage(NamedTuple):
         """Parse the body of a gateway quota assignment (an QUOTA_ASSIGNMENT frame)."""
         session, entry_count = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
         if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
-            raise BadClusterFrame(f"a frame of {entry_count} quota assignments")
+            raise BadClusterFrame(f"invalid number of quota assignments: {entry_count}")
         offset = _QUOTA_ASSIGNMENT_HEADER.size
         assignments = []
         for _ in range(entry_count):

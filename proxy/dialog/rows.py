@@ -239,7 +239,7 @@ def _record_from_opensips_row(
         _bytes_from_column(row[name]) for name in ("callid", "from_tag", "to_tag")
     )
     if not call_id or not tag or not to_tag:
-        raise CorruptRecord("a row of dialog has no Call-ID or tag")
+        raise CorruptRecord("the dialog row has no Call-ID or tag")
     started_ms = _int_from_column(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,

@@ -104,7 +104,7 @@ class ChangeRing:
         anonymous shared memory if `path` is None.
         """
         if units < 64 or units & (units - 1):
-            raise ShmError(f"a change ring of {units} units is not possible: a power of two >= 64")
+            raise ShmError(f"the change ring's size must be a power of two >= 64, not {units}")
         total = _RING_DATA_OFFSET + units * _RING_SLOT_BYTES
         arena = layout.allocate_shared_file(path, total)
         arena.cache_as_single_pages()

@@ -78,7 +78,7 @@ class FloodSourceTable:
     ) -> FloodSourceTable:
         """Create an empty table for `capacity` sources, rounded up to a power of two."""
         if capacity < 1 or sampling_interval_ms < 1 or max_datagrams_per_interval < 1:
-            raise ShmError("a table of sources needs room for one, a unit and a density")
+            raise ShmError("flood table: the capacity, interval and limit must be positive")
         bucket_count = 16
         while bucket_count * _SLOTS_PER_BUCKET < capacity:
             bucket_count *= 2

@@ -76,7 +76,7 @@ class Inbox:
     def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> Inbox:
         """Create an empty ring of `size` bytes (a power of two); anonymous if `path` is None."""
         if size < 4096 or size & (size - 1):
-            raise ShmError(f"an inbox of {size} bytes is not possible: a power of two from 4096 on")
+            raise ShmError(f"an inbox's size must be a power of two >= 4096, not {size}")
         total = _RING_DATA_OFFSET + size
         arena = layout.allocate_shared_file(path, total)
         arena.init_lock(_LOCK_OFFSET)

@@ -176,7 +176,7 @@ def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[
     pages_at = (table_at + pages * 4 + 4095) & ~4095
     size = pages_at + pages * PAGE_BYTES
     if capacity < 1 or size >> SLOT_REF_TO_OFFSET_SHIFT > 0xFFFFFFFF:
-        raise ShmError(f"a table of {capacity} records of {bytes_per_record} bytes is not possible")
+        raise ShmError(f"invalid table size: {capacity} records of {bytes_per_record} bytes")
     return (
         (capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at, pages_at)
         + (bytes_per_record,)

@@ -120,7 +120,7 @@ def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeo
         or not 1 <= slots <= bounds.MAX_RATE_LIMIT_WINDOW_SLOTS
         or timing.timer_interval_ms < 1
     ):
-        raise ShmError(f"pipes: {capacity} with {slots} slots each are not possible")
+        raise ShmError(f"invalid rate limit table: {capacity} pipes with {slots} slots each")
     tags = 8
     while tags < 2 * capacity:
         tags *= 2

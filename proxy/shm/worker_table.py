@@ -262,5 +262,5 @@ class WorkerTable:
 
 def _slot_offset(worker_slot: int) -> int:
     if not 0 <= worker_slot < MAX_WORKER_SLOTS:
-        raise ShmError(f"there is no place {worker_slot}")
+        raise ShmError(f"there is no worker slot {worker_slot}")
     return _WORKER_SLOTS_OFFSET + worker_slot * _WORKER_SLOT_BYTES

@@ -102,7 +102,7 @@ def test_serving_and_draining_workers_are_listed():
     workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
     assert (workers.increment_version(), workers.draining_slots()) == (0, [MAX_WORKER_SLOTS - 1])
     for place in (-1, MAX_WORKER_SLOTS):
-        with pytest.raises(ShmError, match="no place"):
+        with pytest.raises(ShmError, match="no worker slot"):
             workers.set_command(place, WorkerCommand.SERVE)
 
 

@@ -315,7 +315,7 @@ def test_invalid_file_is_rejected_with_a_clear_error(tmp_path):
     with pytest.raises(ShmError, match="not a sipherd shared file"):
         LocationTable.open_and_recover(str(tmp_path / "other"))
     for capacity, each in ((0, 0), (1 << 20, 1 << 18)):  # a link can address 128 GiB
-        with pytest.raises(ShmError, match="not possible"):
+        with pytest.raises(ShmError, match="invalid table size"):
             LocationTable.create(str(tmp_path / "none"), capacity, bytes_per_record=each)
     assert layout.compute_table_geometry(1 << 20, 1 << 17)[0][:2] == (1 << 20, 1 << 20)
     with pytest.raises(ShmError):

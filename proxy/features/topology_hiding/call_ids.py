@@ -76,7 +76,7 @@ def _worker_affinity_suffix(prefix_hash: int, target_hash: int) -> bytes:
             ) % SHARD_COUNT
             if third_letter < ASCII_CODE_COUNT and find_byte(letters, 0, count, third_letter) >= 0:
                 return bytes((letters[i], letters[j], third_letter))
-    raise AssertionError("no three letters lead there")
+    raise AssertionError("no three letters give the Call-ID this shard")
 
 
 def internal_call_id(signer: Signer, call_id: bytes) -> bytes:

@@ -565,7 +565,7 @@ def test_cluster_events_are_reported_for_logging(pair):
     one.set_peers((), {})
     for _ in range(999):
         one.on_frame(b"?", pair.now, WALL)
-    assert told() == ["node removed: node 2", *["bad frame: a frame of 1 bytes"] * 255]
+    assert told() == ["node removed: node 2", *["bad frame: invalid frame size: 1 bytes"] * 255]
 
 
 def test_a_single_node_is_synced():

@@ -98,7 +98,7 @@ def test_frame_with_the_wrong_length_is_rejected():
 def test_oversized_frame_is_rejected():
     most = bounds.MAX_CLUSTER_FRAME_BYTES - FRAME_HEADER_BYTES
     assert len(decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most)))).body) == most
-    with pytest.raises(BadClusterFrame, match="a frame of"):
+    with pytest.raises(BadClusterFrame, match="invalid frame"):
         decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most + 1))))
 
 
