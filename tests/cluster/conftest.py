@@ -12,15 +12,15 @@ import pytest
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 
 ROOT = Path(__file__).parent.parent.parent
-Done = subprocess.CompletedProcess[str]
-Perform = Callable[..., Done]
+Completed = subprocess.CompletedProcess[str]
+LoadTestRunner = Callable[..., Completed]
 
 
 @pytest.fixture
-def perform() -> Perform:
+def perform() -> LoadTestRunner:
     """Return a function that runs a loadtests module, and skips the test if not permitted."""
 
-    def run(module: str, *words: str) -> Done:
+    def run(module: str, *words: str) -> Completed:
         done = subprocess.run(
             [sys.executable, "-m", module, *words],
             cwd=ROOT,

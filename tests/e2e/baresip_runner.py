@@ -25,7 +25,7 @@ from loadtests.machine import processes
 from loadtests.machine.ports import free_port, release_port
 from loadtests.nodes.servers import DOMAIN, wait_until
 
-RATE = 8000
+SAMPLE_RATE = 8000
 MODULES = Path("/usr/lib/baresip/modules")
 CONFIG = """\
 poll_method epoll
@@ -59,12 +59,12 @@ ringback_disabled yes
 
 def write_tone(path: Path, hertz: float, seconds: int = 120) -> None:
     """Write a mono 8 kHz WAV file with a pure tone. baresip hangs up when the file ends."""
-    step = 2 * math.pi * hertz / RATE
-    samples = array("h", (int(9000 * math.sin(step * i)) for i in range(RATE))) * seconds
+    step = 2 * math.pi * hertz / SAMPLE_RATE
+    samples = array("h", (int(9000 * math.sin(step * i)) for i in range(SAMPLE_RATE))) * seconds
     with wave.open(str(path), "wb") as file:
         file.setnchannels(1)
         file.setsampwidth(2)
-        file.setframerate(RATE)
+        file.setframerate(SAMPLE_RATE)
         file.writeframes(samples.tobytes())
 
 
@@ -77,18 +77,18 @@ def tone_share(path: Path, hertz: float, after: int = 0) -> tuple[float, float]:
     raw = raw[max(44, after + after % 2) :]
     samples = struct.unpack(f"<{len(raw) // 2}h", raw[: len(raw) // 2 * 2])
     loud = [sample for sample in samples if abs(sample) > 50]
-    if len(loud) < RATE // 4:
-        return len(loud) / RATE, 0.0
+    if len(loud) < SAMPLE_RATE // 4:
+        return len(loud) / SAMPLE_RATE, 0.0
     best, block = 0.0, 400  # 50 ms: long enough to tell tones apart, short enough for a lost packet
     for start in range(0, len(samples) - block, block):
         piece = samples[start : start + block]
         energy = sum(s * s for s in piece)
-        coefficient, a, b = 2 * math.cos(2 * math.pi * hertz / RATE), 0.0, 0.0
+        coefficient, a, b = 2 * math.cos(2 * math.pi * hertz / SAMPLE_RATE), 0.0, 0.0
         for sample in piece:  # Goertzel
             a, b = sample + coefficient * a - b, a
         power = a * a + b * b - coefficient * a * b
         best = max(best, 2 * power / (block * energy) if energy else 0.0)
-    return len(loud) / RATE, best
+    return len(loud) / SAMPLE_RATE, best
 
 
 class Baresip:
@@ -115,7 +115,7 @@ class Baresip:
         directory.mkdir()
         self.directory, self.user, self.tone = directory, user, tone
         self.ctrl_port, self.sip_port, rtp = free_port(), free_port(2), free_port(22)  # SIP + TLS
-        self.taken = range(rtp, rtp + 22)
+        self.reserved_ports = range(rtp, rtp + 22)
         rtp += rtp % 2  # RTP takes even ports
         self.rtp_ports = range(rtp, rtp + 20)
         host = f"[{local}]" if ":" in local else local
@@ -172,7 +172,7 @@ class Baresip:
         """The last 4,000 characters of baresip's output."""
         return (self.directory / "out.log").read_text(errors="replace")[-4000:]
 
-    def _next(self, deadline: float) -> dict[str, Any] | None:
+    def _read_object(self, deadline: float) -> dict[str, Any] | None:
         """Return the next JSON object from the control connection, or None on timeout."""
         while True:
             head, colon, rest = self._buffer.partition(b":")
@@ -195,7 +195,7 @@ class Baresip:
         text = json.dumps({"command": name, "params": params, "token": token}).encode()
         self.control.sendall(b"%d:%s," % (len(text), text))
         deadline = time.monotonic() + 20
-        while (got := self._next(deadline)) is not None:
+        while (got := self._read_object(deadline)) is not None:
             if got.get("response") and got.get("token") == token:
                 assert got.get("ok"), f"baresip {name} {params}: {got}"
                 return re.sub(r"\x1b\[[0-9;]*m", "", got.get("data") or "")
@@ -210,7 +210,7 @@ class Baresip:
                 if event.get("type") == kind:
                     del self.events[: index + 1]
                     return event
-            if (got := self._next(deadline)) is None:
+            if (got := self._read_object(deadline)) is None:
                 seen = [event.get("type") for event in self.events]
                 raise AssertionError(f"{self.user}: no {kind}, saw {seen}\n{self.output}")
             self.events.append(got)
@@ -250,7 +250,7 @@ class Baresip:
 
     def stop(self) -> None:
         """Stop baresip, killing it if necessary, and release its RTP ports."""
-        for port in self.taken:
+        for port in self.reserved_ports:
             release_port(port)
         self.control.close()
         if self.process.stdin:

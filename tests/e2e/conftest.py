@@ -23,7 +23,7 @@ from tests.e2e.sipp_runner import Sipp
 
 HERE = Path(__file__).resolve().parent
 USE_KAMAILIO = os.environ.get("SIPHERD_E2E_SERVER") == "kamailio"
-COMPLAINTS = ("Traceback", "CRITICAL", "Segmentation", "core dumped", "AssertionError")
+LOG_ERROR_MARKERS = ("Traceback", "CRITICAL", "Segmentation", "core dumped", "AssertionError")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -43,11 +43,11 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture(scope="package", autouse=True)
 def _warm_starts() -> Iterator[None]:
     """Start servers through the fork server, except those in another network namespace."""
-    home, usual = network(), Sipherd.spawn
+    home, usual = network_namespace_id(), Sipherd.spawn
 
     def spawn(server: Sipherd) -> None:
         program, *words = server.command()
-        if program == sys.executable and network() == home:
+        if program == sys.executable and network_namespace_id() == home:
             server.process = shared_fork_server().start(words, server.log_path)
         else:
             usual(server)
@@ -57,7 +57,7 @@ def _warm_starts() -> Iterator[None]:
         yield
 
 
-def network() -> str:
+def network_namespace_id() -> str:
     """Return the ID of this thread's network namespace."""
     return os.readlink("/proc/thread-self/ns/net")
 
@@ -75,7 +75,7 @@ def run_server(directory: Path, **options: object) -> Iterator[Server]:
         assert server.process.poll() is None, f"the server ended by itself:\n{server.log[-4000:]}"
         status = server.stop()
         assert status == 0, f"exit status {status} after SIGTERM:\n{server.log[-4000:]}"
-        found = [word for word in COMPLAINTS if word in server.log]
+        found = [word for word in LOG_ERROR_MARKERS if word in server.log]
         assert not found, f"{found} in the log:\n{server.log[-6000:]}"
     finally:
         server.kill_all_processes()

@@ -38,7 +38,7 @@ class Viewer:
         os.close(to_browser)
         os.close(from_browser)
         self._numbers = itertools.count(1)
-        self._held = b""
+        self._buffer = b""
         self._session: dict[str, Any] = {}
         target = self.send_command("Target.createTarget", url="about:blank")["targetId"]
         attached = self.send_command("Target.attachToTarget", targetId=target, flatten=True)
@@ -59,11 +59,11 @@ class Viewer:
         command = {"id": number, "method": method, "params": params, **self._session}
         os.write(self._write, json.dumps(command).encode() + b"\0")
         while True:
-            while b"\0" not in self._held:
+            while b"\0" not in self._buffer:
                 piece = os.read(self._read, 1 << 20)
                 assert piece, "the browser has exited"
-                self._held += piece
-            line, _, self._held = self._held.partition(b"\0")
+                self._buffer += piece
+            line, _, self._buffer = self._buffer.partition(b"\0")
             answer = json.loads(line)
             if answer.get("id") == number:
                 assert "error" not in answer, answer

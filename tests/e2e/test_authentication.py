@@ -19,7 +19,7 @@ from tests.support.servers.subscribers import PASSWORD, SETTINGS, add_users
 
 pytestmark = pytest.mark.ours
 
-Line = Callable[[str], PasswordGuesser]
+GuesserFactory = Callable[[str], PasswordGuesser]
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 @pytest.fixture
-def guesser(sipherd: Sipherd) -> Iterator[Line]:
+def guesser(sipherd: Sipherd) -> Iterator[GuesserFactory]:
     """A factory of password-guessing phones: `guesser("alice")`."""
     with ExitStack() as stack:
 
@@ -92,13 +92,13 @@ def test_softphone_with_wrong_password_gets_401(baresip: Callable[..., Baresip])
     assert wait_until(lambda: "401 Unauthorized" in mallory.output, 20)
 
 
-def test_500_wrong_passwords_are_all_rejected(guesser: Line) -> None:
+def test_500_wrong_passwords_are_all_rejected(guesser: GuesserFactory) -> None:
     guessers = [guesser(user) for user in ("alice", "bob", "nobody", "somebody")]
     statuses = {guessers[n % 4].guess(f"guess {n}", n) for n in range(500)}
     assert statuses == {401}
 
 
-def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, guesser: Line) -> None:
+def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, guesser: GuesserFactory) -> None:
     """The credentials are replayed with other Call-IDs, which other workers own."""
     alice = guesser("alice")
     assert alice.guess(PASSWORD, 0) == 200
@@ -108,7 +108,7 @@ def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, gue
 
 
 def test_hung_database_serves_cached_users_and_gives_others_503(
-    sipherd: Sipherd, guesser: Line
+    sipherd: Sipherd, guesser: GuesserFactory
 ) -> None:
     known, stranger = guesser("alice"), guesser("carol")
     assert known.guess(PASSWORD, 0) == 200

@@ -132,7 +132,7 @@ def connect(server: Sipherd, first: Party, second: Party) -> None:
 
 
 # The first party is called and waits; then the second is called and the first gets its offer.
-STARTS = [
+CONNECT_STEPS = [
     ("ann", "before", "INVITE"),
     ("ann", "after", "INVITE"),
     ("ann", "before", "ACK a=inactive"),
@@ -145,10 +145,10 @@ STARTS = [
 ]
 
 
-@pytest.mark.parametrize(("who", "moment", "what"), STARTS)
+@pytest.mark.parametrize(("who", "moment", "what"), CONNECT_STEPS)
 def test_trigger_scenario_connects_two_parties(sipherd, phones, who, moment, what):
     """The parties are connected even if all workers are killed at any one step."""
-    ann, _, carl = phones(f"-start-{STARTS.index((who, moment, what))}")
+    ann, _, carl = phones(f"-start-{CONNECT_STEPS.index((who, moment, what))}")
     death = WorkerCrash(sipherd, ann if who == "ann" else carl, moment, what) if moment else None
     connect(sipherd, ann, carl)
     called = carl.expect("INVITE", "m=audio")  # with Ann's SDP

@@ -28,7 +28,7 @@ async def on_request(request):
         await request.relay_to(request.uri.user.decode())
 """
 FAULTS = ("frozen", "refusing", "unavailable", "unknown", "ringing")
-SET = """
+GATEWAY_SET_TEMPLATE = """
 [gateways.{name}]
 order = "listed"
 silence = 3
@@ -53,7 +53,7 @@ class Carriers:
         script.write_text(POLICY)
         places = {name: f"127.0.0.1:{port}" for name, port in self.north.items()}
         places["unknown"] = "carrier.invalid"
-        sets = [SET.format(name=name, north=at, south=self.south) for name, at in places.items()]
+        sets = [GATEWAY_SET_TEMPLATE.format(name=name, north=at, south=self.south) for name, at in places.items()]
         resolver = f'[resolver]\nnameservers = ["127.0.0.1:{free_port()}"]\n'
         return f'[routing]\nscript = "{script}"\n{resolver}' + "".join(sets)
 

@@ -55,7 +55,7 @@ probe = 0
 [gateways.carriers.members]
 north = { uri = "sip:NORTH", calls = 20 }
 """
-SCRAPES = """
+PROMETHEUS_CONFIG = """
 global: {scrape_interval: 500ms, scrape_timeout: 500ms}
 scrape_configs:
 - {job_name: sipherd, static_configs: [{targets: [TARGETS]}]}
@@ -69,14 +69,14 @@ class Prometheus:
     def __init__(self, directory: Path, targets: list[str]) -> None:
         self.address = f"127.0.0.1:{free_port()}"
         file = directory / "prometheus.yml"
-        file.write_text(SCRAPES.replace("TARGETS", json.dumps(targets)[1:-1]))
+        file.write_text(PROMETHEUS_CONFIG.replace("TARGETS", json.dumps(targets)[1:-1]))
         words = (f"--config.file={file}", f"--storage.tsdb.path={directory / 'series'}")
         with (directory / "prometheus.log").open("wb") as log:
             self.process = subprocess.Popen(
                 ["prometheus", *words, f"--web.listen-address={self.address}"], stderr=log
             )
 
-    def ask(self, expression: str, at: float = 0.0) -> list[dict[str, Any]]:
+    def query(self, expression: str, at: float = 0.0) -> list[dict[str, Any]]:
         """Run a query, now or at time `at`, and return each series' labels and value."""
         query = urlencode({"query": expression, "time": at or time.time()})
         url = f"http://{self.address}/api/v1/query?{query}"
@@ -154,7 +154,7 @@ def panels() -> dict[str, list[str]]:
 
 
 def test_every_grafana_panel_has_data(place):
-    ask = place.prometheus.ask
+    ask = place.prometheus.query
     wait_for(lambda: len(ask("count_over_time(sipherd_peer_up[1m]) > 1")) == 2)
     for round in (1, 2):  # a new counter needs a second value to show an increase
         place.call()

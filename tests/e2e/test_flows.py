@@ -165,7 +165,7 @@ def test_unregister_removes_binding(phone):
 STUN_COOKIE = 0x2112A442
 
 
-def answers_options(phone: Phone) -> list[bytes]:
+def ping_and_collect_non_sip(phone: Phone) -> list[bytes]:
     """Send OPTIONS, expect 200, and return the non-SIP datagrams received before it.
 
     The 200 shows that the server has processed everything sent earlier.
@@ -181,7 +181,7 @@ def answers_options(phone: Phone) -> list[bytes]:
 
 def all_non_sip_replies(phone: Phone) -> list[bytes]:
     """Return the non-SIP replies including late ones; by then the log is complete too."""
-    return [*answers_options(phone), *iter(lambda: phone.receive_raw(0.3), None)]
+    return [*ping_and_collect_non_sip(phone), *iter(lambda: phone.receive_raw(0.3), None)]
 
 
 def test_options_gets_200(phone):
@@ -196,7 +196,7 @@ def test_options_gets_200(phone):
 
 def test_crlf_keepalives_are_not_logged(server, phone):
     alice = phone("alice")
-    answers_options(alice)
+    ping_and_collect_non_sip(alice)
     before = server.log
     for ping in (b"\r\n\r\n", b"\r\n", b"\0", b"\0\0\0\0", b" ", b"", b"\r\n\r\n\r\n\r\n"):
         for _ in range(20):
@@ -209,7 +209,7 @@ def test_crlf_keepalives_are_not_logged(server, phone):
 
 def test_stun_binding_is_answered_or_ignored(server, phone):
     alice = phone("alice")
-    answers_options(alice)
+    ping_and_collect_non_sip(alice)
     before = server.log
     transaction = bytes(range(12))
     for body in (b"", struct.pack("!HHI", 0x8022, 4, 0)):
@@ -240,4 +240,4 @@ def test_server_survives_truncated_stun(phone):
     alice = phone("alice")
     for length in range(21):
         alice.send((struct.pack("!HHI", 1, 0, STUN_COOKIE) + bytes(range(12)))[:length])
-    answers_options(alice)
+    ping_and_collect_non_sip(alice)

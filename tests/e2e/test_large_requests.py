@@ -15,7 +15,7 @@ from tests.e2e.conftest import run_server
 
 pytestmark = pytest.mark.ours
 LIMIT = 3_000
-LONG = "Identity: " + "y" * LIMIT + "\r\n"
+LONG_HEADER = "Identity: " + "y" * LIMIT + "\r\n"
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +39,7 @@ def test_large_request_is_sent_over_tcp(server):
         socket.create_server(("127.0.0.1", port)) as carrier,
         Phone("large", (server.host, server.port)) as caller,
     ):
-        caller.send(caller.invite(f"sip:1@127.0.0.1:{port}", LONG))
+        caller.send(caller.invite(f"sip:1@127.0.0.1:{port}", LONG_HEADER))
         got = first_bytes(carrier)
         assert got.method == "INVITE"
         assert got.get("Via").startswith("SIP/2.0/TCP")
@@ -51,7 +51,7 @@ def test_request_within_size_limit_stays_on_udp(server):
         socket.create_server(carrier.sock.getsockname()) as listener,
         Phone("caller", (server.host, server.port)) as caller,
     ):
-        invite = caller.invite(f"sip:1@{carrier.address}", LONG.replace("y" * LIMIT, "y" * 2_000))
+        invite = caller.invite(f"sip:1@{carrier.address}", LONG_HEADER.replace("y" * LIMIT, "y" * 2_000))
         caller.send(invite)
         carrier.respond(carrier.expect(method="INVITE"), 486, "Busy Here")
         assert caller.expect(486, "INVITE")
@@ -66,7 +66,7 @@ def test_large_request_falls_back_to_udp_without_tcp(server):
         Phone("caller", (server.host, server.port)) as caller,
     ):
         port = carrier.sock.getsockname()[1]
-        for headers, params in ((LONG, ""), (LONG, ";transport=udp"), ("", "")):
+        for headers, params in ((LONG_HEADER, ""), (LONG_HEADER, ";transport=udp"), ("", "")):
             caller.send(caller.invite(f"sip:1@127.0.0.1:{port}{params}", headers))
             packet = carrier.expect(method="INVITE")
             assert packet.get("Via").startswith("SIP/2.0/UDP")

@@ -47,7 +47,7 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing"),
 ]
 
-PUBLIC = "10.79.0.1"
+PUBLIC_IP = "10.79.0.1"
 PASSWORD = "correct-horse"
 MASQUERADE = (
     "table ip nat { chain out { type nat hook postrouting priority 100; "
@@ -55,7 +55,7 @@ MASQUERADE = (
 )
 
 
-class Homes(NamespaceNetwork):
+class HomeNetworks(NamespaceNetwork):
     """Two home networks with the same private addresses, each behind its own NAT."""
 
     def _create_namespaces(self) -> None:
@@ -64,7 +64,7 @@ class Homes(NamespaceNetwork):
         for who in (PHONES_NAMESPACE, *self.nodes):
             run_ip_command("netns", "add", self.namespace_name(who))
             self.run_ip_command(who, "link", "set", "lo", "up")
-        self.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{PUBLIC}/32", "dev", "lo")
+        self.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{PUBLIC_IP}/32", "dev", "lo")
         for node in self.nodes:
             router = f"router{node}"
             run_ip_command("netns", "add", self.namespace_name(router))
@@ -104,28 +104,28 @@ class Homes(NamespaceNetwork):
 
 
 @pytest.fixture
-def homes() -> Iterator[Homes]:
+def homes() -> Iterator[HomeNetworks]:
     try:
-        with Homes() as made, made.in_namespace(PHONES_NAMESPACE):
+        with HomeNetworks() as made, made.in_namespace(PHONES_NAMESPACE):
             yield made
     except NamespacesNotPermitted as error:
         pytest.skip(str(error))
 
 
 @pytest.fixture
-def engine(homes: Homes, tmp_path: Path) -> Iterator[Rtpengine]:
-    with Rtpengine(tmp_path, PUBLIC) as engine:
+def engine(homes: HomeNetworks, tmp_path: Path) -> Iterator[Rtpengine]:
+    with Rtpengine(tmp_path, PUBLIC_IP) as engine:
         yield engine
 
 
 @pytest.fixture
-def server(homes: Homes, engine: Rtpengine, tmp_path: Path) -> Iterator[Sipherd]:
+def server(homes: HomeNetworks, engine: Rtpengine, tmp_path: Path) -> Iterator[Sipherd]:
     """A server with the shipped residential example plus an rtpengine setting."""
     server = Sipherd(tmp_path)
-    server.host = PUBLIC
+    server.host = PUBLIC_IP
     examples = PROJECT_ROOT / "conf" / "examples"
     text = (examples / "residential.toml").read_text()
-    text = text.replace("127.0.0.1:5060", f"{PUBLIC}:{server.port}")
+    text = text.replace("127.0.0.1:5060", f"{PUBLIC_IP}:{server.port}")
     text += f'\n[media]\nrtpengine = ["{engine.address}"]\n'
     server.config_path.write_text(text)
     shutil.copy(examples / "residential.py", tmp_path)
@@ -139,7 +139,7 @@ def server(homes: Homes, engine: Rtpengine, tmp_path: Path) -> Iterator[Sipherd]
 
 
 @pytest.fixture
-def phones(homes: Homes, server: Sipherd, tmp_path: Path) -> Iterator[list[Baresip]]:
+def phones(homes: HomeNetworks, server: Sipherd, tmp_path: Path) -> Iterator[list[Baresip]]:
     with ExitStack() as stack:
         made = []
         for node, user, tone in ((1, "alice", 440.0), (2, "bob", 700.0)):
@@ -151,7 +151,7 @@ def phones(homes: Homes, server: Sipherd, tmp_path: Path) -> Iterator[list[Bares
                     local="192.168.1.2",
                     tone=tone,
                     password=PASSWORD,
-                    server_host=PUBLIC,
+                    server_host=PUBLIC_IP,
                 )
             stack.callback(phone.stop)
             phone.wait_registered()
@@ -472,7 +472,7 @@ def test_relays_are_loaded_from_database(tmp_path):
             assert wait_until(lambda: are_relays_idle([one, other]), 20, 0.1)
 
 
-OUTSIDE = SECOND_RELAY_HOST
+OUTSIDE_IP = SECOND_RELAY_HOST
 CALLEES = """
         if request.uri.user == b"safe":
             request.anchor_media("rtp", "srtp")
@@ -488,7 +488,7 @@ def between(tmp_path: Path) -> Iterator[tuple[Sipherd, Rtpengine]]:
     """A server whose relay has two networks and whose policy picks RTP or SRTP per callee."""
     (tmp_path / "policy.py").write_text(POLICY.replace("        request.anchor_media()\n", CALLEES))
     with (
-        Rtpengine(tmp_path, networks={"inside": HOST, "outside": OUTSIDE}) as engine,
+        Rtpengine(tmp_path, networks={"inside": HOST, "outside": OUTSIDE_IP}) as engine,
         Sipherd(tmp_path, settings=relay_settings(engine)) as server,
     ):
         yield server, engine
@@ -523,7 +523,7 @@ def test_a_call_between_two_networks_is_recorded(between, ears, tmp_path):
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
         call = establish_media_call(alice, bob, one, other)
-        assert (one.to[0], other.to[0]) == (HOST, OUTSIDE)
+        assert (one.to[0], other.to[0]) == (HOST, OUTSIDE_IP)
         hang_up(bob, alice, bob, call)
     record = tmp_path / "cdr"
     assert wait_until(lambda: record.exists() and record.stat().st_size, 20, 0.1)
@@ -605,7 +605,7 @@ def test_media_survives_node_failover(pair, ears):
 # -- a browser ------------------------------------------------------------------------------------
 
 
-def converse(browser: Browser, ear: RtpEndpoint) -> None:
+def exchange_rtp(browser: Browser, ear: RtpEndpoint) -> None:
     """Exchange RTP until the browser and the desk phone both receive audio."""
     browser.commands.put("listen")
     heard = 0
@@ -649,7 +649,7 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
         desk.respond(packet, 200, "OK", body=f"{answer}{keys[0]}\r\n")
         desk.expect(method="ACK")
         browser.expect("talking")
-        converse(browser, ear)
+        exchange_rtp(browser, ear)
         browser.commands.put("press 5")
         assert wait_until(lambda: ear.next_type() == int(keys[1]), 20, 0)
         browser.commands.put("hang up")
@@ -663,7 +663,7 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
         ear.set_remote_from_sdp(final)
         desk.send(desk.build_in_dialog_request("ACK", invite, final, cseq=desk.cseq))
         browser.expect("talking")
-        converse(browser, ear)
+        exchange_rtp(browser, ear)
         desk.send(desk.build_in_dialog_request("BYE", invite, final, cseq=desk.cseq + 1))
         desk.expect(200, "BYE")
         browser.expect("ended by remote")

@@ -57,7 +57,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
     yield from run_server(directory, settings=settings)
 
 
-def length(phone: Baresip) -> tuple[Path, int]:
+def recording_position(phone: Baresip) -> tuple[Path, int]:
     """Return a phone's current recording and its size so far."""
     path = phone.recording()
     return path, path.stat().st_size
@@ -72,19 +72,19 @@ def test_transferee_hears_media_server_while_target_rings(baresip, sipherd):
     assert wait_until(lambda: caller.has_received_tone(bob.tone), 20, 0.1), caller.output
 
     # Carol declines, so the original call continues.
-    since = length(caller)
+    since = recording_position(caller)
     (call,) = sipherd.ctl("dlg_list")["Dialogs"]
     uris = {"new_uri": f"sip:carol@{carol.domain}", "prov_media_uri": f"sip:music@{media.domain}"}
     assert sipherd.ctl("b2b_bridge", dialog_id=call["callid"], **uris) == "OK"
     carol.wait_event("CALL_INCOMING")
     assert wait_until(lambda: caller.has_received_tone(media.tone, since), 20, 0.1), caller.output
-    since = length(caller)
+    since = recording_position(caller)
     carol.command("hangup")
     media.wait_event("CALL_CLOSED")
     assert wait_until(lambda: caller.has_received_tone(bob.tone, since), 20, 0.1), caller.output
     assert wait_until(lambda: not sipherd.ctl("b2b_list")["Tuples"], 20, 0.1)
 
-    since = length(caller)
+    since = recording_position(caller)
     bob.command("transfer", f"sip:carol@{carol.domain}")
     carol.wait_event("CALL_INCOMING")
     assert wait_until(lambda: caller.has_received_tone(media.tone, since), 20, 0.1), caller.output

@@ -10,11 +10,11 @@ import pytest
 from loadtests.nodes.servers import Server, Sipherd
 from tests.e2e.sipp_runner import Sipp, Statistics
 
-Start = Callable[..., Sipp]
+SippFactory = Callable[..., Sipp]
 
 
 def call(
-    sipp: Start,
+    sipp: SippFactory,
     uac: str,
     uas: str,
     *,
@@ -47,7 +47,7 @@ def test_register_refresh_fetch_unregister(sipp):
 
 
 def test_two_hundred_calls(server, sipp):
-    before = wakes(server)
+    before = wakeup_counts(server)
     caller, callee = call(
         sipp,
         "uac",
@@ -58,11 +58,11 @@ def test_two_hundred_calls(server, sipp):
     )
     caller.check(200)
     callee.check(200)
-    woken = [now - then for then, now in zip(before, wakes(server), strict=True)]
+    woken = [now - then for then, now in zip(before, wakeup_counts(server), strict=True)]
     assert all(times > 50 for times in woken), "both workers share the load of one trunk"
 
 
-def wakes(server: Server) -> list[int]:
+def wakeup_counts(server: Server) -> list[int]:
     """Return the number of times that each worker has woken up so far."""
     if not isinstance(server, Sipherd):
         return []

@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.ours,
     pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium"),
 ]
-PICTURE = Path(__file__).parents[2] / "docs" / "pictures" / "page.png"
+SCREENSHOT = Path(__file__).parents[2] / "docs" / "pictures" / "page.png"
 SETTINGS = """
 [dialog]
 enabled = true
@@ -59,8 +59,8 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
             picture = viewer.screenshot(1_000, 780)
             viewer.screenshot(380, 1_100, "dark")
             if request.config.getoption("--rewrite"):
-                PICTURE.parent.mkdir(exist_ok=True)
-                PICTURE.write_bytes(picture)
+                SCREENSHOT.parent.mkdir(exist_ok=True)
+                SCREENSHOT.write_bytes(picture)
             assert_cross_origin_blocked(viewer, port)
             for asked in ("Active calls", "End this call?"):
                 viewer.wait_for_text(asked)

@@ -28,11 +28,11 @@ async def on_request(request):
         request.relay(request.lookup())
 """
 SETTINGS = '[routing]\nscript = "policy.py"\n'
-TRACKED = SETTINGS + "[dialog]\nenabled = true\n"
+DIALOG_SETTINGS = SETTINGS + "[dialog]\nenabled = true\n"
 KINDS = {
     "sealed": ("hide(call_id=True)", SETTINGS),
-    "tracked": ("hide(call_id=True)", TRACKED),
-    "between": ("stand_between()", TRACKED),
+    "tracked": ("hide(call_id=True)", DIALOG_SETTINGS),
+    "between": ("stand_between()", DIALOG_SETTINGS),
 }
 
 
@@ -80,10 +80,10 @@ def test_softphones_talk_and_transfer(start):
     alice.wait_event("CALL_CLOSED")
 
 
-MOMENTS = [("before", "INVITE"), ("after", "INVITE"), ("before", "ACK")]
+CRASH_POINTS = [("before", "INVITE"), ("after", "INVITE"), ("before", "ACK")]
 
 
-@pytest.mark.parametrize(("moment", "method"), MOMENTS)
+@pytest.mark.parametrize(("moment", "method"), CRASH_POINTS)
 def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, method: str) -> None:
     """All workers are killed while a call is being set up in B2BUA mode."""
     with ExitStack() as stack:

@@ -67,7 +67,7 @@ def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
     expect_history(sipherd, "carol", "called, transferred by bob@example.com, talked for")
 
 
-MOVED = "INVITE m=audio 23996 "
+NEW_PORT_REINVITE = "INVITE m=audio 23996 "
 STEPS = [
     ("carol", "before", "INVITE"),  # the transfer target is called
     ("carol", "after", "INVITE"),  # the transfer target has answered
@@ -78,8 +78,8 @@ STEPS = [
     ("bob", "after", "NOTIFY 200 OK"),
     ("bob", "before", "BYE"),  # the transferor gets a BYE
     ("bob", "after", "BYE"),
-    ("carol", "before", MOVED),  # the transferee has changed its media port
-    ("carol", "after", MOVED),  # the transfer target has accepted the change
+    ("carol", "before", NEW_PORT_REINVITE),  # the transferee has changed its media port
+    ("carol", "after", NEW_PORT_REINVITE),  # the transfer target has accepted the change
 ]
 
 
@@ -92,8 +92,8 @@ def test_transfer_survives_worker_crash_at_each_step(sipherd, party, who, moment
     for phone in (bob, carol):
         phone.register()
     ours, his = caller.establish_call_with_party(bob)
-    if what == MOVED:
-        caller.sdp = re.sub(r"m=audio \d+ ", MOVED.partition(" ")[2], caller.sdp)
+    if what == NEW_PORT_REINVITE:
+        caller.sdp = re.sub(r"m=audio \d+ ", NEW_PORT_REINVITE.partition(" ")[2], caller.sdp)
     death = WorkerCrash(sipherd, parties[who], moment, what)
     bob.refer(his, f"{carol.user}@example.com")
     carol.expect("INVITE", "m=audio")
@@ -101,7 +101,7 @@ def test_transfer_survives_worker_crash_at_each_step(sipherd, party, who, moment
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     bob.expect("BYE")
     death.wait()
-    assert len(carol.received_requests("INVITE")) == 1 + (what == MOVED)
+    assert len(carol.received_requests("INVITE")) == 1 + (what == NEW_PORT_REINVITE)
     caller.wait_until_bridged(ours, carol)
     carol.hang_up(carol.incoming_dialog(), caller)
 

@@ -81,7 +81,7 @@ def test_softphones_on_stream_and_udp_have_two_way_audio(server, ports, tmp_path
 
 def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
     """Phones never retransmit over TCP, so no response may be lost in a crash."""
-    killer = Killer(server)
+    killer = WorkerKiller(server)
     with (
         StreamPhone("patient", ("127.0.0.1", ports["TCP"])) as caller,
         Phone("callee", (server.host, server.port)) as callee,
@@ -94,13 +94,13 @@ def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
             caller.register(call_id=f"killed-{number}")
             caller.send(caller.invite("callee"))
             packet = callee.expect(method="INVITE")
-            assert is_refused(caller, callee, packet)
+            assert receives_486(caller, callee, packet)
             callee.discard_received()
             caller.discard_received()
     assert killer.killed >= KILL_COUNT
 
 
-def is_refused(caller: Phone, callee: Phone, invite: Packet) -> bool:
+def receives_486(caller: Phone, callee: Phone, invite: Packet) -> bool:
     """Return True once the caller gets the 486, retransmitting it (RFC 3261 §17.2.1).
 
     A killed worker may lose a copy.
@@ -113,7 +113,7 @@ def is_refused(caller: Phone, callee: Phone, invite: Packet) -> bool:
     return False
 
 
-class Killer:
+class WorkerKiller:
     """Kills a worker ten times a second."""
 
     def __init__(self, server: Sipherd) -> None:

@@ -19,7 +19,7 @@ from tests.support.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
 TRANSPORTS = ("UDP", "TCP", "TLS")
-NAME = "c1.sbc1.test:5061"  # the hostname by which one carrier knows the server
+OUR_NAME = "c1.sbc1.test:5061"  # the hostname by which one carrier knows the server
 POLICY = """
 async def on_request(request):
     if request.in_dialog:
@@ -37,7 +37,7 @@ async def on_request(request):
         request.record_route()
         await request.relay_to(request.uri.user.decode())
 """
-SET = """
+GATEWAY_SET_TEMPLATE = """
 [gateways.{name}]
 probe = 1
 [gateways.{name}.members]
@@ -76,9 +76,9 @@ def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -
     script: Path = directory / "trunks.py"
     script.write_text(POLICY)
     path, key = certificate(directory, "sip.test")
-    named = {"NAMED": f', our_name = "{NAME}"'}
+    named = {"NAMED": f', our_name = "{OUR_NAME}"'}
     sets = [
-        SET.format(name=name.lower(), uri=uri(name, trunk), more=named.get(name, ""))
+        GATEWAY_SET_TEMPLATE.format(name=name.lower(), uri=uri(name, trunk), more=named.get(name, ""))
         for name, trunk in trunks.items()
     ]
     settings = (
@@ -190,17 +190,17 @@ def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, Party]) -> Non
 def test_our_name_is_used_in_via_contact_and_record_route(
     server: Sipherd, trunks: dict[str, Party]
 ) -> None:
-    trunk, us = trunks["NAMED"], f"@{NAME};transport=tls>"
+    trunk, us = trunks["NAMED"], f"@{OUR_NAME};transport=tls>"
     packet = trunk.expect("OPTIONS")
-    assert packet.get("Contact") == f"<sip:{NAME};transport=tls>"
-    assert packet.get("Via").startswith(f"SIP/2.0/TLS {NAME};")
+    assert packet.get("Contact") == f"<sip:{OUR_NAME};transport=tls>"
+    assert packet.get("Via").startswith(f"SIP/2.0/TLS {OUR_NAME};")
     assert trunk.expect("REGISTER").get("Contact").startswith(f"<sip:us{us}")
     with Phone("named-phone", (server.host, server.port)) as phone:
         phone.register()
         for ends in ("phone", "trunk"):
             invite, came, answer = call(phone, trunk, "named")
             assert came.get("Contact") == f"<sip:{phone.user}{us}"
-            assert came.route[0].startswith(f"<sip:{NAME};transport=tls;lr;")
+            assert came.route[0].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
             byes, invites = (
                 len(trunk.received_requests("BYE")),
                 len(trunk.received_requests("INVITE")),
@@ -211,7 +211,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             phone.send(side.request(phone, "ACK", side.cseq + 1, via=phone.via()))
             again = trunk.expect("INVITE", after=invites)
             assert again.get("Contact") == came.get("Contact")
-            assert again.get("Via").startswith(f"SIP/2.0/TLS {NAME};")
+            assert again.get("Via").startswith(f"SIP/2.0/TLS {OUR_NAME};")
             if ends == "phone":
                 phone.send(side.request(phone, "BYE", side.cseq + 2, via=phone.via()))
                 assert phone.expect(200, "BYE")
@@ -224,11 +224,11 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 assert trunk.await_response(bye).status == 200
 
         for ends in ("phone", "trunk"):
-            invite = trunk.send_request("INVITE", uri=f"sip:{phone.user}@{NAME}")
+            invite = trunk.send_request("INVITE", uri=f"sip:{phone.user}@{OUR_NAME}")
             came = phone.expect(method="INVITE")
             phone.respond(came, 200, "OK", body=SDP)
             answer = trunk.await_response(invite)
-            assert answer.route[-1].startswith(f"<sip:{NAME};transport=tls;lr;")
+            assert answer.route[-1].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
             dialog = Dialog.for_caller(invite, answer)
             trunk.send_request("ACK", dialog)
             phone.expect(method="ACK")

@@ -29,7 +29,7 @@ capacity = 100
 script = "residential.py"
 """
 SUMMARY = "Messages-Waiting: {}\r\nMessage-Account: sip:alice@voicemail\r\nVoice-Message: {}\r\n"
-LINES = (
+MWI_HEADERS = (
     "Event: message-summary\r\nSubscription-State: active\r\n"
     "Allow-Events: message-summary, presence, dialog, refer\r\n"
     "Content-Type: application/simple-message-summary\r\n"
@@ -88,7 +88,7 @@ def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) 
     dialog = Dialog.for_callee(packet, "as1")
     for number, messages in enumerate(("0/0 (0/0)", "1/0 (0/0)"), 1):
         body = SUMMARY.format("no" if messages[0] == "0" else "yes", messages)
-        notify = dialog.request(voicemail, "NOTIFY", number, LINES, body)
+        notify = dialog.request(voicemail, "NOTIFY", number, MWI_HEADERS, body)
         voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))
         assert expect_mwi_notify(alice) == messages
         voicemail.expect(200, "NOTIFY")
@@ -102,7 +102,7 @@ def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) 
 def test_unsolicited_mwi_notify_reaches_phone(alice: Phone, voicemail: Phone, domain: str) -> None:
     """Asterisk's `mailboxes` option: `from_domain` may be local, and it has no password."""
     voicemail.aor = f"sip:alice@{domain}"
-    lines = f"Contact: {voicemail.contact}\r\n{LINES}"
+    lines = f"Contact: {voicemail.contact}\r\n{MWI_HEADERS}"
     body = SUMMARY.format("yes", "2/1 (0/0)")
     notify = voicemail.request("NOTIFY", "sip:alice@example.com", headers=lines, body=body)
     voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))

@@ -16,9 +16,9 @@ from tests.support.calls.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import credentials
 
-DEFAULT = EXAMPLES.parent / "routing.py"
+DEFAULT_POLICY = EXAMPLES.parent / "routing.py"
 WITHOUT_CARRIERS = {"mobile"}  # its users only call each other
-POLICIES = [DEFAULT, *(p for p in sorted(EXAMPLES.glob("*.py")) if p.stem not in WITHOUT_CARRIERS)]
+POLICIES = [DEFAULT_POLICY, *(p for p in sorted(EXAMPLES.glob("*.py")) if p.stem not in WITHOUT_CARRIERS)]
 OUTSIDE, INSIDE = "198.51.100.7:40001", "192.168.1.5:5060"
 CALLEE = "203.0.113.8:5062"  # callee of the default policy, also behind NAT
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
@@ -44,7 +44,7 @@ class Rules:
 
 def kit_of(policy: Path) -> PolicyKit:
     """Return a `PolicyKit` for a policy, with its configuration and a reachable callee."""
-    if policy == DEFAULT:
+    if policy == DEFAULT_POLICY:
         kit = PolicyKit(policy)
         for user in ("+4930123456", "112"):
             kit.register(f"sip:{user}@example.com", f"sip:{user}@10.0.0.9:5060", source=CALLEE)
@@ -70,7 +70,7 @@ def test_call_is_established_and_ended(policy, uri, caller):
         line = credentials(invite.message, "INVITE", uri, "alice", "wonderland")
         headers["Proxy-Authorization"] = line.partition(": ")[2]
         *_, invite = kit.request("INVITE", uri, caller=caller, source=OUTSIDE, headers=headers)
-    place = CALLEE if policy == DEFAULT else "192.0.2.50:5060"
+    place = CALLEE if policy == DEFAULT_POLICY else "192.0.2.50:5060"
     user = "112" if uri in EMERGENCY_URIS else "+4930123456"
     assert str(invite).startswith(f"{place} INVITE sip:{user}@")
     *_, answer = kit.answer(invite, 200)

@@ -21,10 +21,10 @@ SCRIPTS = [EXAMPLES.parent / "routing.py", *sorted(EXAMPLES.glob("*.py"))]
 POLICIES = [PROVIDER[1], *MANUAL, *(path.read_text() for path in SCRIPTS)]
 NAMES = ["provider", *(f"manual-{n}" for n in range(len(MANUAL))), *(p.stem for p in SCRIPTS)]
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
-SETS = re.compile(r'relay_to\([^)]*?"(\w+)"(?: if .* else "(\w+)")?')
+GATEWAY_SET_NAME = re.compile(r'relay_to\([^)]*?"(\w+)"(?: if .* else "(\w+)")?')
 ALICE, BOB = "sip:+4930555100@example.com", "sip:+4930555200@example.com"
 PHONE = "sip:+4930555200@192.0.2.2:5060"
-AWAY = "sip:+4940123456@example.com"
+EXTERNAL_URI = "sip:+4940123456@example.com"
 FORWARDED = {"Contact": "<sip:+49171123456@example.com>"}
 BLF_HEADERS = {
     "Event": "dialog",
@@ -52,8 +52,8 @@ def call(kit: PolicyKit, status: int = 0, **headers: str) -> list[Sent]:
     return kit.answer(ringing[0], status, headers=headers)
 
 
-def refused_by_a_carrier(kit: PolicyKit, status: int = 403) -> list[Sent]:
-    sent = send_as_alice(kit, "INVITE", AWAY)
+def rejected_by_carrier(kit: PolicyKit, status: int = 403) -> list[Sent]:
+    sent = send_as_alice(kit, "INVITE", EXTERNAL_URI)
     return kit.answer(sent[-1], status) if sent[-1].message.is_request else sent
 
 
@@ -67,10 +67,10 @@ SITUATIONS: dict[str, Callable[[PolicyKit], list[Sent]]] = {
     "busy": lambda kit: call(kit, 486),
     "no answer": call,
     "forwarded": lambda kit: call(kit, 302, **FORWARDED),
-    "a carrier refuses": refused_by_a_carrier,
+    "a carrier refuses": rejected_by_carrier,
     "a lamp": subscribe_blf,
     "a parking place": lambda kit: send_as_alice(kit, "INVITE", "sip:701@example.com"),
-    **{method: lambda kit, m=method: send_as_alice(kit, m, AWAY) for method in METHODS},
+    **{method: lambda kit, m=method: send_as_alice(kit, m, EXTERNAL_URI) for method in METHODS},
 }
 
 
@@ -81,7 +81,7 @@ def test_common_situation_causes_no_500(tmp_path, policy, situation):
     script.write_text(policy)
     users = {"+4930555100": "secret"}
     routes = {"": ["north", "south"]}
-    sets = {name: CARRIERS for names in SETS.findall(policy) for name in names if name}
+    sets = {name: CARRIERS for names in GATEWAY_SET_NAME.findall(policy) for name in names if name}
     sets.setdefault("carriers", CARRIERS)  # used by the routes
     kit = PolicyKit(script, users=users, profiles=["caller", "trunk"], gateways=sets, routes=routes)
     kit.database.script("""
@@ -94,15 +94,15 @@ def test_common_situation_causes_no_500(tmp_path, policy, situation):
     assert kit.count("sipherd:policy_errors") == 0
 
 
-BOX = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
+VOICEMAIL_INVITE = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
 
 
 @pytest.mark.parametrize(
     ("situation", "told"),
     [
-        ("off", BOX),
-        ("busy", BOX),
-        ("no answer", BOX),
+        ("off", VOICEMAIL_INVITE),
+        ("busy", VOICEMAIL_INVITE),
+        ("no answer", VOICEMAIL_INVITE),
         ("forwarded", "203.0.113.2:5060 INVITE sip:+49171123456@203.0.113.2"),
         ("a carrier is down", "203.0.113.2:5060 INVITE sip:+4940123456@203.0.113.2"),
         ("a lamp", "192.0.2.1:5060 200 OK"),
@@ -117,5 +117,5 @@ def test_provider_guide_example_routes_calls(tmp_path, situation, told):
         (tmp_path / name).write_text(text)
     certificate(tmp_path, "sip.example.com", stem="tls")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"+4930555100": "secret"})
-    down = partial(refused_by_a_carrier, status=503)
+    down = partial(rejected_by_carrier, status=503)
     assert told in [str(datagram) for datagram in SITUATIONS.get(situation, down)(kit)]

@@ -43,7 +43,7 @@ def wrong_password() -> str:
     return answer
 
 
-def registration_ran_out() -> str:
+def registration_expired() -> str:
     kit = kit_of("two_carriers", users={"bob": "new", "alice": "pw"}, gateways=CARRIERS)
     contact = {"Contact": "<sip:bob@192.168.1.2>;expires=60", "User-Agent": "Snom"}
     register = ("REGISTER", "sip:example.com")
@@ -65,7 +65,7 @@ def registration_ran_out() -> str:
     return call
 
 
-def carrier_refuses() -> str:
+def carrier_rejects() -> str:
     kit = kit_of("two_carriers", users={"alice": "pw"}, gateways=CARRIERS)
     invite = kit.request("INVITE", "sip:4911555@example.com", password="pw")[-1]
     kit.answer(invite, 403, "Destination not allowed")
@@ -96,8 +96,8 @@ def unknown_callee() -> str:
 def test_six_failures_have_six_distinct_explanations():
     found = {
         "rejected locally: wrong password": wrong_password(),
-        "no phone is registered since": registration_ran_out(),
-        'rejected by gateway south: 403 "Destination not allowed"': carrier_refuses(),
+        "no phone is registered since": registration_expired(),
+        'rejected by gateway south: 403 "Destination not allowed"': carrier_rejects(),
         'the callee responded 486 "Busy Here"': callee_is_busy(),
         'the limit "trunk" was reached': over_the_limit(),
         "no phone is registered, and none was recently": unknown_callee(),

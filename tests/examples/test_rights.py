@@ -44,7 +44,7 @@ def cells() -> Iterator[tuple[str, str, str]]:
 class Harness:
     """A server with the shipped policy that gets requests from one kind of sender."""
 
-    def __init__(self, directory: Path, who: str) -> None:
+    def __init__(self, directory: Path, sender: str) -> None:
         text = (EXAMPLES.parent / "routing.py").read_text()
         before = "    # Do not act as an open relay"
         assert before in text
@@ -57,24 +57,24 @@ class Harness:
         )
         self.kit.add_address(1, "203.0.113.50")
         self.kit.register(BOB, f"sip:bob@{BOBS_PHONE}")
-        self.who = who
+        self.sender = sender
 
-    def ask(self, method: str, uri: str, to: str = "", **headers: str) -> list[Sent]:
-        caller, source, password = SENDERS[self.who]
+    def request(self, method: str, uri: str, to: str = "", **headers: str) -> list[Sent]:
+        caller, source, password = SENDERS[self.sender]
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         return self.kit.request(
             method, uri, caller=caller, to=to, source=source, headers=named, password=password
         )
 
     def reaches_bob(self, method: str, **headers: str) -> list[Sent]:
-        sent = self.ask(method, BOB, **headers)
+        sent = self.request(method, BOB, **headers)
         return [
             datagram
             for datagram in sent
             if datagram.line.startswith(method) and str(datagram).startswith(BOBS_PHONE)
         ]
 
-    def call_of_others(self) -> Sent:
+    def start_third_party_call(self) -> Sent:
         """Start a call from Carol to Bob and return the forwarded INVITE."""
         self.kit.register(CAROL, f"sip:carol@{CAROLS_PHONE}")
         call = {"caller": CAROL, "source": CAROLS_PHONE, "password": "pw"}
@@ -85,16 +85,16 @@ def call(harness: Harness) -> bool:
     return bool(harness.reaches_bob("INVITE")) and bool(harness.reaches_bob("MESSAGE"))
 
 
-def call_elsewhere(harness: Harness) -> bool:
+def call_external_number(harness: Harness) -> bool:
     return any(
-        datagram.line.startswith("INVITE") for datagram in harness.ask("INVITE", "sip:x@192.0.2.99")
+        datagram.line.startswith("INVITE") for datagram in harness.request("INVITE", "sip:x@192.0.2.99")
     )
 
 
 def register(harness: Harness) -> bool:
-    caller, source, _ = SENDERS[harness.who]
+    caller, source, _ = SENDERS[harness.sender]
     domain = caller.partition("@")[2]
-    sent = harness.ask("REGISTER", f"sip:{domain}", to=caller, Contact=f"<sip:me@{source}>")
+    sent = harness.request("REGISTER", f"sip:{domain}", to=caller, Contact=f"<sip:me@{source}>")
     return sent[-1].message.status == 200
 
 
@@ -121,20 +121,20 @@ def send_refer(harness: Harness) -> bool:
 
 
 def watch(harness: Harness) -> bool:
-    return harness.ask("SUBSCRIBE", BOB, Event="dialog")[-1].message.status == 200
+    return harness.request("SUBSCRIBE", BOB, Event="dialog")[-1].message.status == 200
 
 
 def pick_up_call(harness: Harness) -> bool:
-    harness.kit.answer(harness.call_of_others(), 180)
-    sent = harness.ask("INVITE", "sip:*8bob@example.com")
+    harness.kit.answer(harness.start_third_party_call(), 180)
+    sent = harness.request("INVITE", "sip:*8bob@example.com")
     return any(datagram.message.named(b"Replaces") for datagram in sent)
 
 
 def end(harness: Harness) -> bool:
     """Try to end a call knowing its Call-ID and tags, but not the server's signed Route."""
-    kit, invite = harness.kit, harness.call_of_others()
+    kit, invite = harness.kit, harness.start_third_party_call()
     answer = kit.answer(invite, 200)[-1].message
-    if harness.who == "Operators":  # dlg_end_dlg makes the call's worker do this
+    if harness.sender == "Operators":  # dlg_end_dlg makes the call's worker do this
         tracker = kit.world.worker.dialog_tracker
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
         own_requests = InDialogSender(kit.world.worker, tracker)
@@ -142,7 +142,7 @@ def end(harness: Harness) -> bool:
         return len(kit.world.collect()) == 2
     text = f"""
         BYE sip:bob@{BOBS_PHONE} SIP/2.0
-        Via: SIP/2.0/UDP {SENDERS[harness.who][1]};branch=z9hG4bKx
+        Via: SIP/2.0/UDP {SENDERS[harness.sender][1]};branch=z9hG4bKx
         Route: <sip:192.0.2.100:5060;lr>
         From: <{CAROL}>;tag={answer.from_tag.decode()}
         To: <{BOB}>;tag={answer.to_tag.decode()}
@@ -150,14 +150,14 @@ def end(harness: Harness) -> bool:
         CSeq: 9 BYE
         Max-Forwards: 70
         """
-    sent = kit.receive(text, source=SENDERS[harness.who][1])
+    sent = kit.receive(text, source=SENDERS[harness.sender][1])
     return any(datagram.line.startswith("BYE") for datagram in sent)
 
 
 ACTIONS: dict[str, Callable[[Harness], bool]] = {
     "Register their own phone": register,
     "Call a user or send a MESSAGE": call,
-    "Call external destinations": call_elsewhere,
+    "Call external destinations": call_external_number,
     "Make a phone auto-answer (intercom)": force_auto_answer,
     "Reboot a phone (NOTIFY)": restart,
     "Make a phone place a call (REFER)": send_refer,

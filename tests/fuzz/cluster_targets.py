@@ -29,7 +29,7 @@ from proxy.versions.hlc import HybridClock
 from tests.fuzz.frames import BODIES, WALL, make_frame
 from tests.support.cluster.simulated_store import MemoryStore
 
-KNOWN = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
+KNOWN_RECORD = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
 # BEAT, HELLO and WELCOME bring the link up, so that changes are accepted.
 HANDSHAKE_FRAMES = [
     make_frame(kind, BODIES[kind])
@@ -59,7 +59,7 @@ def location_records(data: bytes) -> None:
         return
     if data[0] == DELTA_RECORD_FORMAT_VERSION:
         assert form.highest_version(data) > 0
-        assert form.expand_delta(data, KNOWN) is None
+        assert form.expand_delta(data, KNOWN_RECORD) is None
         return
     assert form.expand_delta(form.encode_delta(data, form.hash_static_part(data)), data) == data
     assert form.merge(data, bytes(bytearray(data))) is data

@@ -27,7 +27,7 @@ from tests.support.sip.wire import parse_fully
 
 SOURCE = Address.parse(b"198.51.100.66", 40000)
 SOURCE_V6 = Address.parse(b"2001:db8::66", 40000)
-OURS = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
+OUR_VIA = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
 
 
 def result_or_error(call: Callable[..., Any], *arguments: object) -> object:
@@ -76,7 +76,7 @@ def parse_uri(data: bytes) -> None:
         assert uri.aor_key(uri.parse_uri(b"sip:" + key)) == key or parsed.scheme == b"sips"
 
 
-def _essence(parsed: message.Message) -> tuple[object, ...]:
+def _uri_fields(parsed: message.Message) -> tuple[object, ...]:
     return (
         parsed.method,
         parsed.status,
@@ -87,7 +87,7 @@ def _essence(parsed: message.Message) -> tuple[object, ...]:
     )
 
 
-def _others(parsed: message.Message) -> list[tuple[bytes, bytes]]:
+def _other_headers(parsed: message.Message) -> list[tuple[bytes, bytes]]:
     """Return the raw bytes of every header except Via and Max-Forwards."""
     found = []
     for index in range(parsed.header_count):
@@ -144,22 +144,22 @@ def rebuild(data: bytes) -> None:
     else:
         forwarded = result_or_error(patching.build_forwarded_response, parsed)
         if isinstance(forwarded, bytes):
-            assert _others(message.parse(forwarded)) == _others(parsed)
+            assert _other_headers(message.parse(forwarded)) == _other_headers(parsed)
 
 
 def _rebuild_request(parsed: message.Message, fixed: bytes) -> None:
     if parsed.header_count > 120:
         return
     sent = message.parse(
-        patching.build_forwarded_request(parsed, parsed.request_uri, OURS, fixed, 69)
+        patching.build_forwarded_request(parsed, parsed.request_uri, OUR_VIA, fixed, 69)
     )
-    assert _essence(sent) == _essence(parsed)
-    assert _others(sent) == _others(parsed)
+    assert _uri_fields(sent) == _uri_fields(parsed)
+    assert _other_headers(sent) == _other_headers(parsed)
     assert (sent.body, sent.max_forwards) == (parsed.body, 69)
     back = message.parse(
         patching.build_response(parsed, 200, b"OK", b"mine", via_params=fixed, record_route=True)
     )
-    assert _essence(back)[2:] == _essence(parsed)[2:]
+    assert _uri_fields(back)[2:] == _uri_fields(parsed)[2:]
     assert back.to_tag == (parsed.to_tag or b"mine")
     received = message.parse(patching.build_response(sent, 486, b"Busy", b"theirs"))
     assert message.parse(patching.build_forwarded_response(received)).branch == parsed.branch
@@ -277,7 +277,7 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
     found.append(result_or_error(patching_.build_forwarded_response, parsed))
     found.append(
         result_or_error(
-            patching_.build_forwarded_request, parsed, b"sip:x", OURS, b"SIP/2.0/UDP h", 5, 1
+            patching_.build_forwarded_request, parsed, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 5, 1
         )
     )
     found.append(

@@ -7,25 +7,25 @@ from hypothesis import strategies as st
 from proxy.cluster.messages import FrameKind
 from tests.fuzz import cluster_targets, frames
 
-ENOUGH = settings(
+FUZZ_SETTINGS = settings(
     max_examples=500, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
 )
 
 
-@ENOUGH
+@FUZZ_SETTINGS
 @given(made=frames.mutated())
 def test_mutated_frames_round_trip_or_are_rejected(made):
     cluster_targets.frame(frames.make_frame(*made))
 
 
-@ENOUGH
+@FUZZ_SETTINGS
 @given(made=frames.mutated())
 def test_node_survives_mutated_frames(made):
     kind, body = made
     cluster_targets.peer(bytes([kind]) + body)
 
 
-@ENOUGH
+@FUZZ_SETTINGS
 @given(places=st.lists(st.tuples(st.integers(0, 300), st.integers(0, 255)), max_size=4))
 def test_mutated_location_records_are_handled(places):
     data = bytearray(frames.location())
@@ -34,7 +34,7 @@ def test_mutated_location_records_are_handled(places):
     cluster_targets.location_records(bytes(data))
 
 
-@ENOUGH
+@FUZZ_SETTINGS
 @given(places=st.lists(st.tuples(st.integers(0, 700), st.integers(0, 255)), max_size=4))
 def test_mutated_dialog_records_are_handled(places):
     data = bytearray(frames.dialog())

@@ -12,7 +12,7 @@ from tests.fuzz import corpus, targets
 from tests.support.pure_twin import load_pure
 
 NAMES = [*targets.COMPILED, "address"]
-ENOUGH = settings(
+FUZZ_SETTINGS = settings(
     max_examples=600, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
 )
 
@@ -22,7 +22,7 @@ def pure() -> dict[str, ModuleType]:
     return load_pure("proxy.sip", NAMES)
 
 
-@ENOUGH
+@FUZZ_SETTINGS
 @given(data=corpus.messages)
 def test_mutated_messages_pass_the_targets(data):
     """The scanner agrees with the parser, and every parsed message can be rebuilt."""
@@ -30,13 +30,13 @@ def test_mutated_messages_pass_the_targets(data):
         target(data)
 
 
-@ENOUGH
+@FUZZ_SETTINGS
 @given(data=corpus.uris)
 def test_mutated_uris_pass_the_target(data):
     targets.parse_uri(data)
 
 
-@ENOUGH
+@FUZZ_SETTINGS
 @given(data=corpus.credentials)
 def test_mutated_credentials_pass_the_target(data):
     targets.parse_credentials(data)
@@ -66,14 +66,14 @@ def test_both_builds_parse_seeds_identically(pure, data):
 
 
 @pytest.mark.compiled
-@ENOUGH
+@FUZZ_SETTINGS
 @given(data=corpus.messages)
 def test_both_builds_parse_messages_identically(pure, data):
     assert targets.parse_results(compiled(), data) == targets.parse_results(pure, data)
 
 
 @pytest.mark.compiled
-@ENOUGH
+@FUZZ_SETTINGS
 @given(data=corpus.uris | corpus.values | corpus.credentials)
 def test_both_builds_parse_header_values_identically(pure, data):
     assert targets.parse_results(compiled(), data) == targets.parse_results(pure, data)

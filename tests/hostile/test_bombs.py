@@ -13,10 +13,10 @@ from proxy.sip.address import Address
 from tests.support.calls.world import World, address
 
 PROXY = "192.0.2.100:5060"
-BOMBER = address("192.0.2.66:5060")
+ATTACKER = address("192.0.2.66:5060")
 USERS = 12
 # The maximum breadth times the number of hops that a request may spiral.
-PARALLEL = bounds.MAX_BREADTH * (bounds.MAX_SPIRALS + 2)
+MAX_FORWARDED = bounds.MAX_BREADTH * (bounds.MAX_SPIRALS + 2)
 PHONE_COUNT = 10
 REFLECTOR = "192.0.2.77"  # a host that sends every message back to the proxy
 
@@ -47,7 +47,7 @@ def register_mesh(world: World, qs: bool) -> None:
             f"Contact: <sip:u{other}@example.com;maddr={REFLECTOR}>" + (f";q=0.{place}" * qs)
             for place, other in enumerate(others)
         ]
-        (answer,) = world.deliver(datagram("REGISTER", f"u{number}", *contacts), BOMBER)
+        (answer,) = world.deliver(datagram("REGISTER", f"u{number}", *contacts), ATTACKER)
         assert answer.message.status == 200
 
 
@@ -55,7 +55,7 @@ def count_amplification(world: World, data: bytes) -> int:
     """Deliver a datagram and return how many the proxy sends as a result, including spirals."""
     reflector: Address = address(f"{REFLECTOR}:5060")
     sent = 0
-    waiting = [(data, BOMBER)]
+    waiting = [(data, ATTACKER)]
     while waiting:
         for out in world.deliver(*waiting.pop()):
             sent += 1
@@ -69,7 +69,7 @@ def count_amplification(world: World, data: bytes) -> int:
 def test_parallel_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, capacity=100_000)
     register_mesh(world, qs=False)
-    assert count_amplification(world, datagram(method, "u0")) < 4 * PARALLEL
+    assert count_amplification(world, datagram(method, "u0")) < 4 * MAX_FORWARDED
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
@@ -79,22 +79,22 @@ def test_serial_forking_amplification_is_limited(tmp_path, method):
     assert (
         PHONE_COUNT
         < count_amplification(world, datagram(method, "u0"))
-        < 4 * PARALLEL * PHONE_COUNT
+        < 4 * MAX_FORWARDED * PHONE_COUNT
     )
 
 
 def test_long_uris_are_not_cached(tmp_path):
     world = World(tmp_path)
     length = bounds.MAX_CACHED_TEXT_BYTES
-    world.deliver(datagram("REGISTER", "u0", "Contact: <sip:u0@192.0.2.7>"), BOMBER)
-    assert len(world.deliver(datagram("INVITE", "u0"), BOMBER)) == 2
+    world.deliver(datagram("REGISTER", "u0", "Contact: <sip:u0@192.0.2.7>"), ATTACKER)
+    assert len(world.deliver(datagram("INVITE", "u0"), ATTACKER)) == 2
     assert len(world.worker.address_cache) == 1
     long_contact = f"Contact: <sip:{'x' * (length - 20)}@192.0.2.7>"
-    world.deliver(datagram("REGISTER", "u1", long_contact), BOMBER)
-    assert len(world.deliver(datagram("INVITE", "u1"), BOMBER)) == 2
+    world.deliver(datagram("REGISTER", "u1", long_contact), ATTACKER)
+    assert len(world.deliver(datagram("INVITE", "u1"), ATTACKER)) == 2
     uri = f"sip:{'x' * length}@192.0.2.8"
     outbound = datagram("INVITE", "u2").replace(b"sip:u2@example.com SIP", uri.encode() + b" SIP")
-    assert len(world.deliver(outbound, BOMBER)) == 2
+    assert len(world.deliver(outbound, ATTACKER)) == 2
     assert all(len(text) <= length for text in world.worker.address_cache)
 
 
@@ -102,7 +102,7 @@ def test_chain_of_contacts_stops_at_spiral_limit(tmp_path):
     world = World(tmp_path)
     for number in range(60):
         contact = f"Contact: <sip:u{number + 1}@example.com;maddr={REFLECTOR}>"
-        world.deliver(datagram("REGISTER", f"u{number}", contact), BOMBER)
+        world.deliver(datagram("REGISTER", f"u{number}", contact), ATTACKER)
     assert count_amplification(world, datagram("ACK", "u0")) == bounds.MAX_SPIRALS + 1
     assert count_amplification(world, datagram("INVITE", "u0")) < 6 * (bounds.MAX_SPIRALS + 2)
     assert world.count("sipherd:loops_detected") == 1

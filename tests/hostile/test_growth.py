@@ -18,9 +18,9 @@ from proxy.sip.message import parse
 from proxy.sip.parse_error_response import build_parse_error_response
 from proxy.sip.sdp import parse_message_sdp
 
-SMALL = 8_400  # already over the header line limit, like the large input
-TIMES = 7  # size ratio of the large input
-AT_MOST = 3 * TIMES  # allowed time ratio; quadratic growth would be TIMES * TIMES
+SMALL_BYTES = 8_400  # already over the header line limit, like the large input
+SIZE_RATIO = 7  # size ratio of the large input
+MAX_TIME_RATIO = 3 * SIZE_RATIO  # allowed time ratio; quadratic growth would be TIMES * TIMES
 SOURCE = Address.parse(b"198.51.100.66", 40_000)
 
 
@@ -46,14 +46,14 @@ def parse_or_reject(data: bytes) -> None:
         build_parse_error_response(data, error, SOURCE)
 
 
-def described(body: bytes, kind: bytes = b"application/sdp") -> bytes:
+def message_with_body(body: bytes, kind: bytes = b"application/sdp") -> bytes:
     return message(b"Content-Type: " + kind, body)
 
 
 def codecs(size: int) -> bytes:
     half = size // 2
     names = b"a=rtpmap:96 opus/48000\n" * (half // 23)
-    return described(b"m=audio 4000 RTP/AVP" + b" 96" * (half // 3) + b"\n" + names)
+    return message_with_body(b"m=audio 4000 RTP/AVP" + b" 96" * (half // 3) + b"\n" + names)
 
 
 INPUTS: dict[str, tuple[Callable[[bytes], object], Callable[[int], bytes]]] = {
@@ -64,10 +64,10 @@ INPUTS: dict[str, tuple[Callable[[bytes], object], Callable[[int], bytes]]] = {
         lambda size: message(b'Subject: "' + b"\\\1" * (size // 2) + b'"'),
     ),
     "codecs": (parse_or_reject, codecs),
-    "streams": (parse_or_reject, lambda size: described(b"m=audio 1 RTP/AVP 1\n" * (size // 20))),
+    "streams": (parse_or_reject, lambda size: message_with_body(b"m=audio 1 RTP/AVP 1\n" * (size // 20))),
     "parts": (
         parse_or_reject,
-        lambda size: described(b"--x\r\n" * (size // 5), b"multipart/mixed;boundary=x"),
+        lambda size: message_with_body(b"--x\r\n" * (size // 5), b"multipart/mixed;boundary=x"),
     ),
     "a challenge's name": (parse_challenge, lambda size: b"Digest " + b"a" * size),
     "a challenge's space": (parse_challenge, lambda size: b"Digest a" + b"\t" * size),
@@ -88,4 +88,4 @@ def seconds(read: Callable[[bytes], object], data: bytes) -> float:
 @pytest.mark.parametrize("name", INPUTS)
 def test_parse_time_grows_linearly(name):
     read, made = INPUTS[name]
-    assert seconds(read, made(TIMES * SMALL)) < AT_MOST * seconds(read, made(SMALL))
+    assert seconds(read, made(SIZE_RATIO * SMALL_BYTES)) < MAX_TIME_RATIO * seconds(read, made(SMALL_BYTES))

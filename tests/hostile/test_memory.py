@@ -27,7 +27,7 @@ from tests.support.calls.world import World
 
 BATCH = 50
 ROUND = 4_000
-KEPT = 0.05  # allowed blocks per message; new addresses are cached up to a limit
+MAX_BLOCKS_PER_MESSAGE = 0.05  # allowed blocks per message; new addresses are cached up to a limit
 CALLER = Address.parse(b"127.0.0.1", 22_000)
 CONTACT = "Contact: <sip:callee@127.0.0.1:22001>\r\nExpires: 7200\r\n"
 
@@ -82,7 +82,7 @@ def flood(tmp_path: Path) -> Iterator[Flood]:
 def test_mutated_messages_leak_no_memory(flood):
     flood.round()
     before = flood.round()
-    assert flood.round() - before < KEPT * ROUND
+    assert flood.round() - before < MAX_BLOCKS_PER_MESSAGE * ROUND
     assert flood.world.remaining_state() == (0, 0, 0)
 
 
@@ -90,11 +90,11 @@ def test_mutated_messages_leak_no_memory(flood):
 def test_leak_check_detects_retained_objects(flood):
     kept: list[bytes] = []
     before = flood.round()
-    assert flood.round(kept.append) - before > KEPT * ROUND
+    assert flood.round(kept.append) - before > MAX_BLOCKS_PER_MESSAGE * ROUND
 
 
 RULES, VERIFIER = RegistrarRules([b"example.com"]), DigestVerifier()
-LOGIN = 'Digest username="a", realm="r", nonce="n", response="%032x", uri="sip:%d"'
+CREDENTIALS = 'Digest username="a", realm="r", nonce="n", response="%032x", uri="sip:%d"'
 
 
 def host(number: int) -> None:
@@ -102,7 +102,7 @@ def host(number: int) -> None:
 
 
 def login(number: int) -> None:
-    credentials = parse_credentials((LOGIN % (1, number)).encode())
+    credentials = parse_credentials((CREDENTIALS % (1, number)).encode())
     assert credentials is not None
     VERIFIER.expected_response(credentials, b"REGISTER", b"", b"")
 

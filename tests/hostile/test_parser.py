@@ -13,13 +13,13 @@ from proxy.sip.patching import build_forwarded_request, build_response, top_via_
 from proxy.sip.scanner import classify_datagram, datagram_call_id_hash, find_call_id_offsets
 from proxy.sip.stun import stun_binding_response
 from proxy.sip.uri import aor_key, parse_uri
-from tests.support.sip.hostile_messages import FIRST, HEADERS, INPUTS, Hostile
+from tests.support.sip.hostile_messages import REQUEST_LINE, HEADERS, INPUTS, Hostile
 from tests.support.sip.wire import parse_fully, wire
 
 SOURCE = Address.parse(b"198.51.100.66", 40000)
 
 
-def named(case: Hostile) -> str:
+def case_id(case: Hostile) -> str:
     return case.name
 
 
@@ -27,17 +27,17 @@ def test_names_are_unique():
     assert len({case.name for case in INPUTS}) == len(INPUTS)
 
 
-@pytest.mark.parametrize("case", INPUTS, ids=named)
+@pytest.mark.parametrize("case", INPUTS, ids=case_id)
 def test_input_is_accepted_or_rejected_as_expected(case):
-    if case.verdict == 0:
+    if case.parse_status == 0:
         parse_fully(case.data)
         return
     with pytest.raises(BadMessage) as caught:
         parse_fully(case.data)
-    assert caught.value.status == case.verdict
+    assert caught.value.status == case.parse_status
 
 
-@pytest.mark.parametrize("case", INPUTS, ids=named)
+@pytest.mark.parametrize("case", INPUTS, ids=case_id)
 def test_scanner_and_error_response_survive_input(case):
     assert classify_datagram(case.data) in (0, 1, 2)
     assert find_call_id_offsets(case.data) >= -1
@@ -45,11 +45,11 @@ def test_scanner_and_error_response_survive_input(case):
     assert stun_binding_response(case.data, SOURCE) == b""
     answer = build_parse_error_response(case.data, BadMessage("No"), SOURCE)
     if answer is not None:
-        assert parse_answer(answer).startswith(b"SIP/2.0 400 No\r\n")
+        assert parse_response(answer).startswith(b"SIP/2.0 400 No\r\n")
         assert len(answer) < len(case.data) + 200
 
 
-def parse_answer(answer: bytes) -> bytes:
+def parse_response(answer: bytes) -> bytes:
     head, blank, body = answer.partition(b"\r\n\r\n")
     assert blank
     assert body == b""
@@ -57,10 +57,10 @@ def parse_answer(answer: bytes) -> bytes:
     return answer
 
 
-READ = [case for case in INPUTS if case.verdict == 0 and case.name != "headers_128"]
+ACCEPTED = [case for case in INPUTS if case.parse_status == 0 and case.name != "headers_128"]
 
 
-@pytest.mark.parametrize("case", READ, ids=named)
+@pytest.mark.parametrize("case", ACCEPTED, ids=case_id)
 def test_accepted_input_can_be_forwarded_and_responded_to(case):
     message = parse(case.data)
     fixed = top_via_with_received(message, SOURCE)
@@ -101,7 +101,7 @@ def test_byte_before_colon_cannot_smuggle_a_header(name):
         name, "<sip:evil.example.com;lr>"
     )
     for byte in range(256):
-        data = wire(FIRST + kept)[:-2] + name.encode() + bytes((byte,))
+        data = wire(REQUEST_LINE + kept)[:-2] + name.encode() + bytes((byte,))
         data += b": " + value.encode() + b"\r\n\r\n"
         try:
             message = parse(data)
@@ -130,4 +130,4 @@ def test_keepalives_stun_and_sip_are_distinguished():
         assert classify_datagram(data) == 0
     assert classify_datagram(binding) == 1
     assert classify_datagram(binding[:-1]) == 2
-    assert classify_datagram(wire(FIRST + HEADERS)) == 2
+    assert classify_datagram(wire(REQUEST_LINE + HEADERS)) == 2

@@ -15,7 +15,7 @@ from tests.support.servers.process_harness import (
 )
 from workers.control.client import send_command
 
-HEAD = """
+NODE_SETTINGS = """
 [node]
 id = NODE
 secret = "0123456789abcdef"
@@ -40,7 +40,7 @@ class Pair:
         self.secret = "0123456789abcdef"
 
     def node(self, number: int, peers: str, more: str = "insecure = true") -> Server:
-        text = SETTINGS.replace('[node]\nruntime_dir = "var"', HEAD.strip())
+        text = SETTINGS.replace('[node]\nruntime_dir = "var"', NODE_SETTINGS.strip())
         text = text.replace("0123456789abcdef", self.secret)
         text += CLUSTER + f"peers = {{ {peers} }}\nseed = {str(number == 1).lower()}\n{more}\n"
         text = text.replace("CLUSTER_PORT", str(self.port)).replace("NODE", str(number))

@@ -11,7 +11,7 @@ from tests.support.servers.process_harness import Server, wait_for
 CALLS = 12
 
 
-class Exchange:
+class CallDriver:
     """A server with a caller and a registered callee."""
 
     def __init__(self, server: Server, stack: ExitStack) -> None:

@@ -6,7 +6,7 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
 from tests.support.servers.process_harness import Server
 
-HERE = "127.0.0.1"  # the server's domain if none is configured
+SERVER_DOMAIN = "127.0.0.1"  # the server's domain if none is configured
 
 
 def options(user: str, call_id: str, port: int) -> bytes:
@@ -21,7 +21,7 @@ def options(user: str, call_id: str, port: int) -> bytes:
 class OptionsPhone(Phone):
     """A phone that sends OPTIONS. The Call-ID selects the worker, whichever one reads it."""
 
-    def __init__(self, server: Server, host: str = HERE) -> None:
+    def __init__(self, server: Server, host: str = SERVER_DOMAIN) -> None:
         super().__init__("a", ("127.0.0.1", server.port), host)
         self.node = server
         self.known_lost = 0

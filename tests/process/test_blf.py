@@ -33,17 +33,17 @@ class Watcher(Phone):
     def watch(self, *users: str) -> None:
         self.states: dict[str, str] = {}
         self.statuses: Counter[int] = Counter()
-        self.shown = ""
+        self.last_body = ""
         lines = f"Contact: {self.contact}\r\nEvent: dialog\r\nExpires: 600\r\n"
         uris = [f"sip:{user}@example.com" for user in users]
-        self.asked = [
+        self.subscribes = [
             self.request("SUBSCRIBE", uri, to_uri=f"<{uri}>", headers=lines) for uri in uris
         ]
         self.send_authenticated()
 
     def send_authenticated(self) -> None:
         """Send or retransmit the latest SUBSCRIBEs, because a datagram may be lost."""
-        for request in self.asked:
+        for request in self.subscribes:
             self.send(request)
 
     def wait_for_states(self, **blf_states: str) -> None:
@@ -65,7 +65,7 @@ class Watcher(Phone):
             self.statuses[packet.status] += 1
             if packet.method == "NOTIFY" and not packet.status:
                 user = packet.get("from").partition("sip:")[2].partition("@")[0]
-                self.states[user], self.shown = STATE.findall(packet.body)[0], packet.body
+                self.states[user], self.last_body = STATE.findall(packet.body)[0], packet.body
                 self.respond(packet, 200, "OK")
 
 
@@ -107,10 +107,10 @@ def test_blf_limits_and_caller_display_setting(make_server, phones):
     watcher.wait_for_states(u102="terminated")
     call = establish_call(caller, callee)
     watcher.wait_for_states(u102="confirmed")
-    assert "sip:101@" not in watcher.shown
+    assert "sip:101@" not in watcher.last_body
     server.config_path.write_text(server.config_path.read_text() + "lamps_show_callers = true\n")
     server.signal(signal.SIGHUP)
-    watcher.receive_until(lambda: "sip:101@" in watcher.shown)
+    watcher.receive_until(lambda: "sip:101@" in watcher.last_body)
     hang_up(callee, caller, callee, call)
     for first in range(0, MAX_WATCHED_USERS, 10):
         watcher.watch(*(f"nobody{number}" for number in range(first, first + 10)))

@@ -62,7 +62,7 @@ def test_killed_clusterer_loses_no_registration(two):
     wait_for(lambda: status(one)["records"] == 40)
 
 
-def memory(server: Server) -> str:
+def saved_state(server: Server) -> str:
     return (server.runtime_dir / "cluster.json").read_text()
 
 
@@ -160,15 +160,15 @@ def test_full_disk_does_not_stop_clusterer(two):
     one, other = two
     beside = one.runtime_dir / "cluster.new"
     beside.mkdir()  # makes writing the file fail
-    before = memory(one)
+    before = saved_state(one)
     replace_clusterer(one)
     register(one, "alice")
     wait_for(lambda: has_binding(other, "alice") and are_equal(one, other))
     assert one.log.count("cannot write cluster state file") == 1
-    assert memory(one) == before
+    assert saved_state(one) == before
     beside.rmdir()
-    wait_for(lambda: memory(one) != before)
-    assert f'"epoch":{one.ctl("cluster_status")["Epoch"]}' in memory(one)
+    wait_for(lambda: saved_state(one) != before)
+    assert f'"epoch":{one.ctl("cluster_status")["Epoch"]}' in saved_state(one)
     assert one.ctl("get_statistics", ["sipherd:restarts"]) == {"sipherd:restarts": 1}
 
 
@@ -186,14 +186,14 @@ def test_removed_node_is_ignored_until_reload(two):
     assert not has_binding(other, "alice")
     one.signal(signal.SIGHUP)  # the configuration still lists it
     wait_for(lambda: has_binding(other, "alice"))
-    one.config_path.write_text(one.config_path.read_text().replace(pair_url(one, 2), ""))
+    one.config_path.write_text(one.config_path.read_text().replace(peer_url(one, 2), ""))
     one.signal(signal.SIGHUP)
     wait_for(lambda: "[cluster] needs peers" in one.log)
     wait_for(lambda: '"Up"' in json.dumps(one.ctl("clusterer_list")))
     assert one.ctl("get_statistics", ["sipherd:restarts"]) == {"sipherd:restarts": 0}
 
 
-def pair_url(server: Server, number: int) -> str:
+def peer_url(server: Server, number: int) -> str:
     (found,) = re.findall(rf'{number} = "tcp:[^"]*"', server.config_path.read_text())
     return str(found)
 
@@ -215,7 +215,7 @@ def pair_url(server: Server, number: int) -> str:
     ],
 )
 def test_invalid_cluster_commands_return_errors(lonely, method, values, words):
-    assert words in refusal(lonely, method, *values)
+    assert words in error_text(lonely, method, *values)
 
 
 @pytest.fixture(scope="module")
@@ -228,7 +228,7 @@ def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     server.cleanup()
 
 
-def refusal(server: Server, method: str, *values: Any) -> str:
+def error_text(server: Server, method: str, *values: Any) -> str:
     with pytest.raises(AssertionError) as caught:
         server.ctl(method, *values)
     return str(caught.value)
@@ -236,7 +236,7 @@ def refusal(server: Server, method: str, *values: Any) -> str:
 
 def test_standalone_node_reports_no_cluster(make_server):
     server = make_server().start()
-    assert "is not in a cluster" in refusal(server, "cluster_status")
+    assert "is not in a cluster" in error_text(server, "cluster_status")
     assert "clusterer" not in server.children()
 
 
@@ -307,7 +307,7 @@ def test_two_clusters_share_one_bus(pair):
     register(one, "alice")
     wait_for(lambda: has_binding(two, "alice"))
     assert not has_binding(three, "alice")
-    lists = {each["cluster_id"]: each["Capabilities"] for each in one_list(one)}
+    lists = {each["cluster_id"]: each["Capabilities"] for each in list_clusters(one)}
     assert [each["name"] for each in lists[9]] == ["ratelimit-pipe-repl"]
     assert "usrloc-contact-repl" in [each["name"] for each in lists[1]]
     assert statistic(three, "records_applied") == 0
@@ -323,7 +323,7 @@ def all_synced(server: Server, clusters: int) -> bool:
     )
 
 
-def one_list(server: Server) -> list[dict[str, Any]]:
+def list_clusters(server: Server) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = server.ctl("clusterer_list_cap")["Clusters"]
     return found
 
@@ -420,7 +420,7 @@ def test_no_registration_is_lost_while_clusterers_are_killed(two):
 # -- Subscribers and domains in one node's database are replicated to the other -------------------
 
 
-MORE = """insecure = true
+PROVISIONED_SETTINGS = """insecure = true
 provisioned = true
 [storage]
 urls = ["sqlite:///rows.db"]
@@ -444,8 +444,8 @@ def domains(server: Server) -> list[str]:
 
 def test_provisioned_rows_replicate_and_take_effect(make_server):
     pair = Pair(make_server)
-    one = pair.node(1, pair.url(2), MORE)
-    other = pair.node(2, pair.url(1), MORE)
+    one = pair.node(1, pair.url(2), PROVISIONED_SETTINGS)
+    other = pair.node(2, pair.url(1), PROVISIONED_SETTINGS)
     for each in (one, other):
         create_tables(url(each))
     start_both(one, other)

@@ -13,7 +13,7 @@ from loadtests.nodes.warm_start import ForkServerClient, ForkServerProcess
 from tests.support.servers.process_harness import WAIT_TIMEOUT_S, wait_for
 
 LINE = b"hello\n"
-HIGHEST = 150  # about 120 mallocs occur between connection and reply
+MAX_MALLOC_NUMBER = 150  # about 120 mallocs occur between connection and reply
 SERVER = """
 import asyncio, os, socket, sys
 from workers.control.connections import LimitedConnectionServer
@@ -62,7 +62,7 @@ class Echo:
 
     def ready(self) -> ForkServerProcess:
         """Return the server process, restarting it if it has exited or is broken."""
-        if self.process is not None and not self.is_broken and self.answers():
+        if self.process is not None and not self.is_broken and self.is_responsive():
             return self.process
         self.end()
         self.path.unlink(missing_ok=True)
@@ -84,7 +84,7 @@ class Echo:
             self.process.wait()
             self.new_log_output()
 
-    def answers(self) -> bool:
+    def is_responsive(self) -> bool:
         """Return True if the server echoes a line; raise TimeoutError if it hangs."""
         with self.client() as client:
             return self.echo_line(client, connect=True) == LINE
@@ -146,5 +146,5 @@ def echo(shared_echo: Echo) -> Iterator[Echo]:
 
 @pytest.mark.parametrize("connected", [False, True])
 def test_malloc_failure_never_drops_connection_silently(echo, connected):
-    came = [echo.fault(number, connected) for number in range(1, HIGHEST)]
+    came = [echo.fault(number, connected) for number in range(1, MAX_MALLOC_NUMBER)]
     assert not all(came)

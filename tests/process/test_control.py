@@ -19,7 +19,7 @@ def connection(server: Server) -> socket.socket:
     return client
 
 
-def answers(server: Server) -> bool:
+def responds(server: Server) -> bool:
     with contextlib.suppress(SipherdError):
         return bool(server.ctl("uptime"))
     return False
@@ -68,6 +68,6 @@ def test_missing_runtime_dir_is_logged_and_not_fatal(server):
     assert "Traceback" not in server.log
     assert "unexpected error" not in server.log
     shutil.move(server.directory / "moved", server.runtime_dir)
-    wait_for(lambda: answers(server))
+    wait_for(lambda: responds(server))
     assert server.poll_exit_status() is None
     assert server.workers() == workers

@@ -20,7 +20,7 @@ from tests.support.servers.process_harness import (
 
 pytestmark = pytest.mark.compiled
 
-CAP = 5
+CALL_LIMIT = 5
 POLICY = f"""
 from proxy.registrar.lookup import target_for
 
@@ -29,7 +29,7 @@ async def on_request(request):
         request.relay()
         return
     request.record_route()
-    if request.method == "INVITE" and not request.join_profile("trunk", "gw", limit={CAP}):
+    if request.method == "INVITE" and not request.join_profile("trunk", "gw", limit={CALL_LIMIT}):
         request.reply(486)
         return
     request.relay([target_for(b"sip:gw@GATEWAY")])
@@ -51,7 +51,7 @@ class Gateway(Phone):
         self.sent[call] = self.caller.request("INVITE", uri, headers=contact, call_id=call)
         self.caller.send(self.sent[call])
 
-    def finals(self, count: int) -> dict[str, Packet]:
+    def final_responses(self, count: int) -> dict[str, Packet]:
         """Wait for final responses to `count` INVITEs and return them by Call-ID."""
         found: dict[str, Packet] = {}
         while len(found) < count:
@@ -72,7 +72,7 @@ class Gateway(Phone):
                 elif method == "BYE":
                     self.respond(packet, 200, "OK")
 
-    def answer(self, status: int) -> None:
+    def respond_to_all(self, status: int) -> None:
         """Respond to every received INVITE with `status`."""
         for invite in self.invites.values():
             self.respond(invite, status, "Answer")
@@ -103,57 +103,57 @@ def make_calls(make_server: ServerFactory, gateway: Gateway) -> Server:
     )
     server = make_server(settings, "sip", POLICY.replace("GATEWAY", gateway.address)).start()
     gateway.server = gateway.caller.server = ("127.0.0.1", server.port)
-    for number in range(10 * CAP):
+    for number in range(10 * CALL_LIMIT):
         gateway.call(number)
     return server
 
 
 def test_profile_limit_holds_across_workers_and_crashes(make_server, gateway):
     server = make_calls(make_server, gateway)
-    refused = gateway.finals(9 * CAP)
+    refused = gateway.final_responses(9 * CALL_LIMIT)
     assert {packet.status for packet in refused.values()} == {486}
-    gateway.collect("INVITE", CAP)
-    assert set(gateway.invites) | set(refused) == {f"call-{n}" for n in range(10 * CAP)}
-    gateway.answer(180)
-    wait_for(lambda: statistics(server)["early_dialogs"] == CAP)
-    assert size(server) == CAP
+    gateway.collect("INVITE", CALL_LIMIT)
+    assert set(gateway.invites) | set(refused) == {f"call-{n}" for n in range(10 * CALL_LIMIT)}
+    gateway.respond_to_all(180)
+    wait_for(lambda: statistics(server)["early_dialogs"] == CALL_LIMIT)
+    assert size(server) == CALL_LIMIT
 
     for pid in server.workers():
         os.kill(pid, signal.SIGKILL)
     server.workers()
-    assert size(server) == CAP
-    gateway.answer(200)
-    answered = gateway.finals(CAP)
+    assert size(server) == CALL_LIMIT
+    gateway.respond_to_all(200)
+    answered = gateway.final_responses(CALL_LIMIT)
     assert {packet.status for packet in answered.values()} == {200}
-    wait_for(lambda: statistics(server)["active_dialogs"] == CAP)
+    wait_for(lambda: statistics(server)["active_dialogs"] == CALL_LIMIT)
     assert statistics(server)["early_dialogs"] == 0
 
     gateway.call(99)
-    assert gateway.finals(1)["call-99"].status == 486, "the trunk is still full"
+    assert gateway.final_responses(1)["call-99"].status == 486, "the trunk is still full"
     caller = gateway.caller
     for call, answer in answered.items():
         caller.send(caller.build_in_dialog_request("ACK", gateway.sent[call], answer, 1))
-    gateway.collect("ACK", CAP)
+    gateway.collect("ACK", CALL_LIMIT)
     for pid in server.workers():
         os.kill(pid, signal.SIGKILL)
     for call, answer in answered.items():
         caller.send(caller.build_in_dialog_request("BYE", gateway.sent[call], answer, 99))
-    gateway.collect("BYE", CAP)
+    gateway.collect("BYE", CALL_LIMIT)
     wait_for(lambda: statistics(server)["active_dialogs"] == 0)
     wait_for(lambda: size(server) == 0)
 
 
 def test_dialogs_survive_server_restart(make_server, gateway):
     server = make_calls(make_server, gateway)
-    gateway.collect("INVITE", CAP)
-    gateway.answer(200)
-    wait_for(lambda: statistics(server)["active_dialogs"] == CAP)
+    gateway.collect("INVITE", CALL_LIMIT)
+    gateway.respond_to_all(200)
+    wait_for(lambda: statistics(server)["active_dialogs"] == CALL_LIMIT)
     ids = {row["ID"] for row in server.ctl("dlg_list")["Dialogs"] if row["state"] == 3}
-    assert len(ids) == CAP
+    assert len(ids) == CALL_LIMIT
     server.stop()
     server.start()
     assert "dialog profiles rebuilt members=5" in server.log
-    assert (statistics(server)["active_dialogs"], size(server)) == (CAP, CAP)
+    assert (statistics(server)["active_dialogs"], size(server)) == (CALL_LIMIT, CALL_LIMIT)
     gateway.call(99)
     while (answer := gateway.caller.receive_final_response()).get("call-id") != "call-99":
         pass

@@ -16,7 +16,7 @@ import pytest
 
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.warm_start import ForkServerClient
-from tests.process.exchange import Exchange
+from tests.process.exchange import CallDriver
 from tests.process.sip_phone import options
 from tests.support.servers.process_harness import (
     SETTINGS,
@@ -28,7 +28,7 @@ from tests.support.servers.process_harness import (
 from workers.storage.setup import create_tables
 from workers.system.pure_python import BUILD_COMPLETE_MARKER_MODULE, PURE_PYTHON_ENV_VAR
 
-FIRST = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
+ALWAYS_COMPILED = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
 WAIT_TIMEOUT_S = 120.0  # allows loading the program twice on a busy machine
 
 pytestmark = pytest.mark.compiled
@@ -48,7 +48,7 @@ def clone(tmp_path: Path) -> Path:
     for package in ("proxy", "workers", "conf"):
         unwanted = shutil.ignore_patterns("*.so", "*.c")
         shutil.copytree(SOURCES / package, directory / package, ignore=unwanted)
-    put(directory, [path for path in compiled() if path.name.startswith(FIRST)])
+    put(directory, [path for path in compiled() if path.name.startswith(ALWAYS_COMPILED)])
     return directory
 
 
@@ -79,7 +79,7 @@ def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
     wait_for(lambda: " running " in server.log, WAIT_TIMEOUT_S)
     with ExitStack() as stack:
         assert str(last) not in maps(server)
-        exchange = Exchange(server, stack)
+        exchange = CallDriver(server, stack)
         exchange.ring(2)
         put(clone, others)
         # it respawns while only some modules are compiled
@@ -143,7 +143,7 @@ mode = "MODE"
 MODES = ("single-instance-no-db", "single-instance-sql-write-back")
 
 
-def first_answer(server: Server) -> bytes:
+def first_status_line(server: Server) -> bytes:
     """Send requests from before startup and return the first status line received."""
     asked = options("x", "first", 5060).replace(b"sip:x@127.0.0.1", b"sip:x@example.net")
     with server.client() as client:
@@ -166,12 +166,12 @@ def test_first_request_uses_domain_and_address_tables(make_server, mode):
         database.execute("INSERT INTO domain (domain) VALUES ('example.net')")
         database.execute("INSERT INTO address (grp, ip, mask) VALUES (7, '127.0.0.0', 8)")
     server.launch()
-    assert first_answer(server) == b"SIP/2.0 200 True 7"
+    assert first_status_line(server) == b"SIP/2.0 200 True 7"
 
 
 def test_unreachable_database_does_not_delay_startup(make_server):
     away = DATABASE.replace("sqlite:///users.db", "mysql://x:y@127.0.0.1:1/x")
     server = make_server(SETTINGS + away.replace("MODE", MODES[0]), "sip", POLICY)
     server.launch()
-    assert first_answer(server) == b"SIP/2.0 200 False -1"
+    assert first_status_line(server) == b"SIP/2.0 200 False -1"
     assert "serving before the database is fully loaded" not in server.log

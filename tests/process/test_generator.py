@@ -13,7 +13,7 @@ from loadtests.machine.ports import free_port
 from loadtests.phones.load_generator import compile_load_generator
 
 USERS = 10
-COPIED = re.compile(rb"^(Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE | re.IGNORECASE)
+COPIED_HEADERS = re.compile(rb"^(Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE | re.IGNORECASE)
 
 
 def test_no_new_register_while_previous_one_is_pending():
@@ -42,7 +42,7 @@ def test_no_new_register_while_previous_one_is_pending():
                     data, source = server.recvfrom(4096)
                 except TimeoutError:
                     continue
-                lines = {m[1].lower(): m[0] for m in COPIED.finditer(data)}
+                lines = {m[1].lower(): m[0] for m in COPIED_HEADERS.finditer(data)}
                 phone, number = lines[b"call-id"], lines[b"cseq"]
                 if unanswered.setdefault(phone, number) != number:
                     overtaken.append(data)

@@ -14,7 +14,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from proxy.shm.arena import Arena
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
-from tests.process.exchange import CALLS, Exchange
+from tests.process.exchange import CALLS, CallDriver
 from tests.process.sip_phone import OptionsPhone
 from tests.support.servers.process_harness import (
     SETTINGS,
@@ -29,22 +29,22 @@ pytestmark = pytest.mark.compiled
 
 
 @pytest.fixture
-def exchange(make_server: ServerFactory) -> Iterator[Exchange]:
+def exchange(make_server: ServerFactory) -> Iterator[CallDriver]:
     settings = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
     server = make_server(settings, "sip").start()
     with ExitStack() as stack:
-        yield Exchange(server, stack)
+        yield CallDriver(server, stack)
 
 
 def edit(server: Server, old: str, new: str) -> None:
     server.config_path.write_text(server.config_path.read_text().replace(old, new))
 
 
-def more(server: Server) -> None:
+def add_worker(server: Server) -> None:
     server.signal(signal.SIGTTIN)
 
 
-def fewer(server: Server) -> None:
+def remove_worker(server: Server) -> None:
     server.signal(signal.SIGTTOU)
 
 
@@ -53,7 +53,7 @@ def one_by_reload(server: Server) -> None:
     server.signal(signal.SIGHUP)
 
 
-@pytest.mark.parametrize(("change", "count"), [(more, 4), (fewer, 2), (one_by_reload, 1)])
+@pytest.mark.parametrize(("change", "count"), [(add_worker, 4), (remove_worker, 2), (one_by_reload, 1)])
 def test_ringing_calls_are_completed_by_old_workers(exchange, change, count):
     exchange.ring()
     change(exchange.server)
@@ -75,7 +75,7 @@ def test_requests_during_handover_need_no_retransmission(
     server = exchange.server
     exchange.ring(4)
     with OptionsPhone(server) as phone:
-        for number, change in enumerate((more, fewer, fewer, more, more, fewer)):
+        for number, change in enumerate((add_worker, remove_worker, remove_worker, add_worker, add_worker, remove_worker)):
             change(server)
             rounds = 0
             while f"workers serving generation={number + 2} " not in server.log:
@@ -89,7 +89,7 @@ def test_requests_during_handover_need_no_retransmission(
     assert exchange.statistic("stateless_responses") == 0
 
 
-@pytest.mark.parametrize("change", [more, fewer])
+@pytest.mark.parametrize("change", [add_worker, remove_worker])
 def test_new_workers_handle_requests_left_unread_by_old_ones(exchange, change):
     """No loss is tolerated here, not even one that the server counts."""
     server = exchange.server
@@ -172,7 +172,7 @@ def test_calls_of_killed_old_worker_continue_statelessly(
 ):
     server = exchange.server
     exchange.ring()
-    more(server)
+    add_worker(server)
     exchange.generation(2)
     for row in server.ctl("ps")["Processes"]:
         if row.get("Generation") == 1:

@@ -23,7 +23,7 @@ from tests.support.servers.stream_phone import StreamPhone
 pytestmark = pytest.mark.compiled
 
 # time to repair changes lost while the nodes connect
-REPAIRED_S = ClusterTimers().resync_interval_ms / 1_000 + WAIT_TIMEOUT_S
+RESYNC_S = ClusterTimers().resync_interval_ms / 1_000 + WAIT_TIMEOUT_S
 DIALOGS = "[dialog]\nenabled = true\n"
 HOMES = 'insecure = true\nhomes = { "127.0.0.1:AT1" = [1], "127.0.0.1:AT2" = [2] }\n'
 SITES = """insecure = true
@@ -42,7 +42,7 @@ def ports() -> dict[int, int]:
     return {1: free_port(), 2: free_port()}
 
 
-def place(nodes: dict[int, Server], ports: dict[int, int]) -> None:
+def fill_in_ports(nodes: dict[int, Server], ports: dict[int, int]) -> None:
     """Fill in the nodes' ports in all configurations, once the nodes have been created."""
     for number, server in nodes.items():
         text = server.config_path.read_text().replace("example.com", DOMAIN)
@@ -59,7 +59,7 @@ def homes(make_server: ServerFactory, ports: dict[int, int]) -> tuple[Server, Se
     pair = Pair(make_server)
     more = HOMES + DIALOGS
     one, two = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
-    place({1: one, 2: two}, ports)
+    fill_in_ports({1: one, 2: two}, ports)
     return start_both(one, two)
 
 
@@ -140,7 +140,7 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
     pair = Pair(make_server)
     more = f'{HOMES}[push]\nurl = "{service.url}"\n'
     one, two = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
-    place({1: one, 2: two}, ports)
+    fill_in_ports({1: one, 2: two}, ports)
     start_both(one, two)
     with Phone("caller", ("127.0.0.1", one.port)) as caller:
         with App("app", ("127.0.0.1", ports[2])) as app:
@@ -168,7 +168,7 @@ def is_synced_with_all_nodes(server: Server) -> bool:
     return said == [[UP_TO_DATE_TEXT] * 3]
 
 
-def views(nodes: dict[int, Server]) -> str:
+def describe_clusters(nodes: dict[int, Server]) -> str:
     """Return each node's cluster status as text."""
     return "".join(f"node {n}: {server.ctl('cluster_status')}\n" for n, server in nodes.items())
 
@@ -184,14 +184,14 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
         text = nodes[number].config_path.read_text()
         cluster = f"[cluster]\nid = {1 if number < 3 else 2}\n"
         nodes[number].config_path.write_text(text.replace("[cluster]\n", cluster, 1))
-    place(nodes, {})
+    fill_in_ports(nodes, {})
     for each in nodes.values():
         each.launch()
     for each in nodes.values():
         wait_for(lambda each=each: " running " in each.log)
     for each in nodes.values():
-        assert wait_until(partial(is_synced_with_all_nodes, each), REPAIRED_S, 0.1), (
-            views(nodes) + each.log
+        assert wait_until(partial(is_synced_with_all_nodes, each), RESYNC_S, 0.1), (
+            describe_clusters(nodes) + each.log
         )
     with (
         Phone("caller", ("127.0.0.1", nodes[1].port)) as caller,
@@ -200,7 +200,7 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
         caller.register()
         natted.register()
         for server, user in ((nodes[1], "natted"), (nodes[2], "natted"), (nodes[3], "caller")):
-            assert wait_until(partial(has_binding, server, user), REPAIRED_S), server.log
+            assert wait_until(partial(has_binding, server, user), RESYNC_S), server.log
         natted.sock.connect(("127.0.0.1", nodes[3].port))  # its NAT admits only this address
         caller.sock.connect(("127.0.0.1", nodes[1].port))
         make_two_calls(caller, natted)

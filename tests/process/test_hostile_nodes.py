@@ -46,7 +46,7 @@ class Forger:
 
         wait_for(sent)
 
-    def say(self, kind: int, body: bytes, epoch: int = 1_000, sequence: int = 1) -> bytes:
+    def send_frame(self, kind: int, body: bytes, epoch: int = 1_000, sequence: int = 1) -> bytes:
         data = encode(Frame(kind, 1, 3, 1, epoch, sequence, body))
         self.send(data, HEARTBEAT_CHANNEL if kind == FrameKind.HEARTBEAT else DATA_CHANNEL)
         return data
@@ -64,21 +64,21 @@ def test_malicious_peer_changes_no_state(pair):
     beat = ClusterHeartbeat(
         0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)
     ).encode()
-    good = forger.say(FrameKind.HEARTBEAT, beat)
+    good = forger.send_frame(FrameKind.HEARTBEAT, beat)
     hello = Hello(1, 0, 0, 0, (1, 3)).encode()
-    seen = [good, forger.say(FrameKind.HELLO, hello)]
+    seen = [good, forger.send_frame(FrameKind.HELLO, hello)]
     for kind in range(256):
-        forger.say(kind, chance.randbytes(chance.choice((0, 1, 8, 40, 400, 5_000))))
+        forger.send_frame(kind, chance.randbytes(chance.choice((0, 1, 8, 40, 400, 5_000))))
     for _ in range(500):
         data = bytearray(chance.choice(seen))
         for _ in range(chance.choice((1, 1, 2, 8))):
             data[chance.randrange(len(data))] = chance.randrange(256)
         forger.send(bytes(data))
     for length in (2**32 - 1, 2**31, 65_536):
-        forger.say(FrameKind.DATA, struct.pack("<QI", 0, length))  # claims this many records
-        forger.say(FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length))
-        forger.say(FrameKind.SNAPSHOT_REQUEST, struct.pack("<QH", 1, 4_096) + bytes(8))
-    forger.say(FrameKind.HEARTBEAT, beat, epoch=2_000)
+        forger.send_frame(FrameKind.DATA, struct.pack("<QI", 0, length))  # claims this many records
+        forger.send_frame(FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length))
+        forger.send_frame(FrameKind.SNAPSHOT_REQUEST, struct.pack("<QH", 1, 4_096) + bytes(8))
+    forger.send_frame(FrameKind.HEARTBEAT, beat, epoch=2_000)
 
     def are_found_out() -> bool:
         # replay of an epoch that ends once the heartbeat has arrived on its own channel

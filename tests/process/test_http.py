@@ -52,7 +52,7 @@ class HttpControlClient:
         answer = client.getresponse()
         return answer.status, answer.read()
 
-    def ask(self, method: str, **more: Any) -> Any:
+    def rpc(self, method: str, **more: Any) -> Any:
         request = {"jsonrpc": "2.0", "id": "7", "method": method} | more
         status, answer = self.http_request("POST", "/mi", json.dumps(request))
         assert status == 200
@@ -67,14 +67,14 @@ def make(make_server: ServerFactory) -> Callable[[str], Server]:
 def test_opensips_style_json_rpc_requests_succeed(make):
     asked = HttpControlClient(make)
     contact = {"table_name": "location", "aor": "u@x.example", "contact": "sip:u@192.0.2.1"}
-    assert asked.ask("ul_add", params=contact | {"expires": "60"})["result"] == "OK"
+    assert asked.rpc("ul_add", params=contact | {"expires": "60"})["result"] == "OK"
     one = {"table_name": "location", "aor": "u@x.example"}
     for name in ("ul_show_contact", "usrloc:show_contact"):
-        answer = asked.ask(name, params=one)
+        answer = asked.rpc(name, params=one)
         assert answer["id"] == "7"
         assert answer["result"]["AOR"] == "u@x.example"
-    assert asked.ask("which", params=["ul_show_contact"])["result"] == [["table_name", "aor"]]
-    assert asked.ask("nothing", params=[])["error"]["code"] == -32_601
+    assert asked.rpc("which", params=["ul_show_contact"])["result"] == [["table_name", "aor"]]
+    assert asked.rpc("nothing", params=[])["error"]["code"] == -32_601
 
 
 def test_unusual_http_requests_get_proper_status(make):
@@ -91,7 +91,7 @@ def test_unusual_http_requests_get_proper_status(make):
         assert script.recv(100).startswith(b"HTTP/1.1 202 ")
 
 
-def login(password: str) -> dict[str, str]:
+def basic_auth_header(password: str) -> dict[str, str]:
     return {"Authorization": "Basic " + base64.b64encode(f"noc:{password}".encode()).decode()}
 
 
@@ -100,7 +100,7 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
 
     def begin(source: str, password: str) -> socket.socket:
         client = socket.create_connection(("127.0.0.1", asked.port), WAIT_TIMEOUT_S, (source, 0))
-        head = f"GET / HTTP/1.1\r\nAuthorization: {login(password)['Authorization']}\r\n\r\n"
+        head = f"GET / HTTP/1.1\r\nAuthorization: {basic_auth_header(password)['Authorization']}\r\n\r\n"
         client.sendall(head.encode())
         return client
 
@@ -150,7 +150,7 @@ table = "load_balancer"
 [gateways.carriers]
 table = "dr_gateways"
 """
-WRITTEN = (
+PANEL_INSERTS = (
     "INSERT INTO dispatcher (setid,destination,socket,state,weight,attrs,probe_mode,description)"
     " VALUES ('1','sip:127.0.0.1:9','','0','3','north','0','first'),"
     " ('1','sip:127.0.0.2:9','udp:127.0.0.1:5060','1','1','','1','second')",
@@ -165,7 +165,7 @@ WRITTEN = (
 
 def states(asked: HttpControlClient) -> list[str]:
     """Return the destination states that the dispatcher page shows."""
-    found = asked.ask("ds_list", params={"partition": "default"})["result"]["PARTITIONS"][0]
+    found = asked.rpc("ds_list", params={"partition": "default"})["result"]["PARTITIONS"][0]
     return [each["state"] for each in found["SETS"][0]["Destinations"]]
 
 
@@ -174,12 +174,12 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
     create_tables(f"sqlite:///{file}")
     asked = HttpControlClient(make, TABLES.replace("FILE", f"sqlite:///{file}"))
     with closing(sqlite3.connect(file)) as database, database:
-        for statement in WRITTEN:
+        for statement in PANEL_INSERTS:
             database.execute(statement)
 
     def press(command: str, **params: str) -> None:
         """Send a command as the panel does, omitting empty parameters."""
-        answer = asked.ask(command, **({"params": params} if params else {}))
+        answer = asked.rpc(command, **({"params": params} if params else {}))
         assert answer["result"] == "OK"
 
     press("ds_reload", partition="default")
@@ -191,7 +191,7 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
 
     press("lb_reload")
     press("lb_status", destination_id="1", new_status="0")
-    (balanced,) = asked.ask("lb_list")["result"]["Destinations"]
+    (balanced,) = asked.rpc("lb_list")["result"]["Destinations"]
     assert (balanced["id"], balanced["enabled"]) == (1, "no")
     assert [(each["name"], each["max"], each["load"]) for each in balanced["Resources"]] == [
         ("pstn", 30, 0),
@@ -200,19 +200,19 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
 
     press("dr_reload")
     press("dr_gw_status", gw_id="cheap", status="0")
-    gateways = asked.ask("dr_gw_status")["result"]["Gateways"]
+    gateways = asked.rpc("dr_gw_status")["result"]["Gateways"]
     assert {each["ID"]: each["State"] for each in gateways}["cheap"] == "Disabled MI"
     press("dr_carrier_status", carrier_id="saver", status="0")
-    assert asked.ask("dr_carrier_status")["result"] == {
+    assert asked.rpc("dr_carrier_status")["result"] == {
         "Carriers": [{"ID": "saver", "Enabled": "no"}]
     }
-    shown = asked.ask("dr_carrier_status", params={"carrier_id": "saver"})["result"]
+    shown = asked.rpc("dr_carrier_status", params={"carrier_id": "saver"})["result"]
     assert shown == {"Enabled": "no"}
 
 
 # -- opensips-cli ---------------------------------------------------------------------------------
 
-EVERYTHING = """
+ALL_FEATURES = """
 [auth]
 enabled = true
 [cluster]
@@ -240,7 +240,7 @@ ACCOUNT = (
     " VALUES ('sip:127.0.0.5:9', 'sip:us@127.0.0.5', 'sip:us@127.0.0.1', 'us', 'x', 600)"
 )
 # A script that makes opensips-cli run each command with its parameters.
-DRIVER = """
+CLI_DRIVER = """
 import json, logging, sys
 from opensipscli.cli import OpenSIPSCLI
 from opensipscli.logger import logger
@@ -321,7 +321,7 @@ PARAMETERS = {
 }
 # The commands that the control panel's pages and widgets send, and the fields that they read from
 # the first entry of each list.
-READ = (
+PANEL_COMMANDS = (
     ("ul_show_contact", {"table_name": "location", "aor": "callee@example.com"}, "AOR"),
     ("ul_show_contact", {"table_name": "location", "aor": "callee@example.com"}, CONTACT),
     ("dlg_list", {"index": 0, "counter": 10}, "count"),
@@ -348,7 +348,7 @@ READ = (
     ("sr_get_status", {"group": "core", "identifier": "main"}, "Readiness Status Details"),
     ("sr_list_reports", {"group": "core", "identifier": "main"}, "Date Log"),
 )
-REFUSED = {
+EXPECTED_ERRORS = {
     "auth_show": "User not cached",
     "b2b_terminate_call": "B2B session not found",
     "clusterer_reload": "The nodes are defined in the configuration file",
@@ -372,9 +372,9 @@ def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
     file, bus = f"{tmp_path}/panel.db", free_port(2)
     create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
-        for statement in (*WRITTEN, ACCOUNT):
+        for statement in (*PANEL_INSERTS, ACCOUNT):
             database.execute(statement)
-    text = (TABLES + EVERYTHING).replace("FILE", f"sqlite:///{file}").replace("BUS", str(bus))
+    text = (TABLES + ALL_FEATURES).replace("FILE", f"sqlite:///{file}").replace("BUS", str(bus))
     settings = SETTINGS.replace("[node]\n", '[node]\nsecret = "0123456789abcdef"\n')
     asked = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY), text)
     server, address = asked.server, ("127.0.0.1", asked.server.port)
@@ -384,19 +384,19 @@ def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
         establish_call(caller, callee)
         (call,) = server.ctl("dlg_list")["Dialogs"]
         given = {name: words.format(call=call["ID"]) for name, words in PARAMETERS.items()}
-        for name, params, path in READ:
-            answer = asked.ask(name, **({"params": params} if params else {}))
+        for name, params, path in PANEL_COMMANDS:
+            answer = asked.rpc(name, **({"params": params} if params else {}))
             assert not missing_fields(answer["result"], path), answer
         url = f"http://127.0.0.1:{asked.port}/mi"
         ran = subprocess.run(
-            [sys.executable, "-c", DRIVER, url, json.dumps(given)],
+            [sys.executable, "-c", CLI_DRIVER, url, json.dumps(given)],
             capture_output=True,
             check=True,
             timeout=100,
         )
     refused = {name: said for name, said in json.loads(ran.stdout).items() if said}
-    assert refused.keys() == REFUSED.keys(), refused
-    for name, reason in REFUSED.items():
+    assert refused.keys() == EXPECTED_ERRORS.keys(), refused
+    for name, reason in EXPECTED_ERRORS.items():
         assert reason in refused[name]
 
 
@@ -529,7 +529,7 @@ def test_clients_that_never_read_do_not_block_metrics(scraped):
         client.close()
 
 
-PRESSED = {"Content-Type": "application/x-www-form-urlencoded"}
+FORM_HEADERS = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 def test_button_post_redirects_to_updated_page(make):
@@ -538,7 +538,7 @@ def test_button_post_redirects_to_updated_page(make):
     )
     origin = {"Origin": f"http://127.0.0.1:{asked.port}"}
     assert b"Disable" in asked.http_request("GET", "/", "")[1]
-    assert asked.http_request("POST", "/", "gateway=n&to=0", **origin, **PRESSED)[0] == 303
+    assert asked.http_request("POST", "/", "gateway=n&to=0", **origin, **FORM_HEADERS)[0] == 303
     assert b"Enable" in asked.http_request("GET", "/", "")[1]
 
 

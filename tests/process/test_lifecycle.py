@@ -270,10 +270,10 @@ def test_replacement_reads_queue_of_killed_worker(server):
 def test_every_kind_of_process_is_replaced(server):
     for title, pid in server.children().items():
         os.kill(pid, signal.SIGKILL)
-        wait_for(lambda title=title, pid=pid: answers_as(server, title) not in {0, pid})
+        wait_for(lambda title=title, pid=pid: is_listed_as(server, title) not in {0, pid})
 
 
-def answers_as(server: Server, title: str) -> int:
+def is_listed_as(server: Server, title: str) -> int:
     try:
         return server.children().get(title, 0)
     except Exception:  # noqa: BLE001 - control itself may be the one that was killed
@@ -389,7 +389,7 @@ def test_full_log_pipe_never_blocks_a_worker(server):
     assert server.ctl("get_statistics", "log_lines_dropped")["sipherd:log_lines_dropped"] > 0
 
 
-def ended(pid: int) -> int:
+def exit_code(pid: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
@@ -409,7 +409,7 @@ def test_child_exits_if_its_pid_is_lost(monkeypatch):
         system.fork(lambda: 77)
     monkeypatch.setattr(os, "fork", fork)
     made.append(system.fork(lambda: 66))
-    assert [ended(pid) for pid in made] == [1, 66]
+    assert [exit_code(pid) for pid in made] == [1, 66]
     assert len(os.listdir("/proc/self/fd")) == before
 
 
@@ -426,4 +426,4 @@ def test_child_that_fails_early_exits(monkeypatch):
     made = [system.fork(fails)]
     monkeypatch.setattr(os, "read", no_memory)
     made.append(system.fork(lambda: 66))
-    assert [ended(pid) for pid in made] == [1, 1]
+    assert [exit_code(pid) for pid in made] == [1, 1]

@@ -80,7 +80,7 @@ def web() -> Iterator[int]:
     server.server_close()
 
 
-def ask(client: socket.socket, user: str, call_id: str) -> str:
+def send_request(client: socket.socket, user: str, call_id: str) -> str:
     client.send(options(user, call_id, client.getsockname()[1]))
     first = client.recv(4_096).split(b"\r\n")[0]
     return first.decode().removeprefix("SIP/2.0 200 ")
@@ -90,18 +90,18 @@ def test_policy_http_requests_return_results_and_failures(make_server, web):
     settings = SETTINGS + "[lookups]\nenabled = true\n"
     server = make_server(settings, "sip", POLICY.replace("WEB", str(web))).start()
     with server.client() as client:
-        assert ask(client, "alice", "1") == "200 Alice"
-        assert ask(client, "told", "2") == "201 application/json 8"
-        assert ask(client, "nobody", "3") == "404 "
-        assert ask(client, "large", "4") == "0 the answer is too large"
-        assert ask(client, "nowhere", "5") == "0 no connection"
-        assert ask(client, "moved", "6") == "302 "
-        assert ask(client, "nonsense", "6a") == "0 no connection"
-        assert ask(client, "slow", "7") == "0 no answer in time"
+        assert send_request(client, "alice", "1") == "200 Alice"
+        assert send_request(client, "told", "2") == "201 application/json 8"
+        assert send_request(client, "nobody", "3") == "404 "
+        assert send_request(client, "large", "4") == "0 the answer is too large"
+        assert send_request(client, "nowhere", "5") == "0 no connection"
+        assert send_request(client, "moved", "6") == "302 "
+        assert send_request(client, "nonsense", "6a") == "0 no connection"
+        assert send_request(client, "slow", "7") == "0 no answer in time"
         pid = server.children()["lookups"]
         os.kill(pid, signal.SIGKILL)
         wait_for(lambda: server.children().get("lookups", pid) != pid)
-        answers = [ask(client, "alice", f"after{n}") for n in range(3)]
+        answers = [send_request(client, "alice", f"after{n}") for n in range(3)]
         assert answers[-1] == "200 Alice"
     found = server.ctl("get_statistics", "lookups", "lookup_failures")
     assert found["sipherd:lookups"] == 11
@@ -112,4 +112,4 @@ def test_policy_http_requests_return_results_and_failures(make_server, web):
 def test_http_request_fails_if_lookups_are_disabled(make_server):
     server = make_server(SETTINGS, "sip", POLICY).start()
     with server.client() as client:
-        assert ask(client, "nowhere", "1") == "0 [lookups] enabled is false"
+        assert send_request(client, "nowhere", "1") == "0 [lookups] enabled is false"

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from loadtests.phones.wire import build_register
-from tests.process.sip_phone import HERE
+from tests.process.sip_phone import SERVER_DOMAIN
 from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.compiled
@@ -16,12 +16,12 @@ def test_a_phone_behind_a_nat_is_pinged(make_server):
     server = make_server(settings, "sip").start()
     with server.client() as phone, server.client() as neighbour:
         port = phone.getsockname()[1]
-        hidden = build_register("alice", port, domain=HERE).replace(
+        hidden = build_register("alice", port, domain=SERVER_DOMAIN).replace(
             b"Contact: <sip:alice@127.0.0.1", b"Contact: <sip:alice@192.168.1.5"
         )
         phone.send(hidden)
         assert phone.recv(4_096).startswith(b"SIP/2.0 200")
-        neighbour.send(build_register("bob", neighbour.getsockname()[1], domain=HERE))
+        neighbour.send(build_register("bob", neighbour.getsockname()[1], domain=SERVER_DOMAIN))
         assert neighbour.recv(4_096).startswith(b"SIP/2.0 200")
         begun = time.monotonic()
         for _ in range(3):

@@ -120,7 +120,7 @@ def test_policy_out_of_memory_fails_only_its_request(make_server: ServerFactory)
     assert server.workers() == before
 
 
-OUTWARDS = """
+OUTBOUND_POLICY = """
 from proxy.registrar.lookup import target_for
 
 
@@ -130,7 +130,7 @@ async def on_request(request):
 
 
 def test_unsendable_request_gets_immediate_response(make_server: ServerFactory) -> None:
-    server = make_server(SETTINGS, "sip", OUTWARDS).start()
+    server = make_server(SETTINGS, "sip", OUTBOUND_POLICY).start()
     with OptionsPhone(server) as phone:
         for number in range(10):
             message = options("bob", f"large{number}", phone.port)

@@ -30,7 +30,7 @@ from tests.support.servers.provider import (
     section_steps,
 )
 
-SECOND = "A second server"
+SECOND_SERVER_SECTION = "A second server"
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def test_following_provider_guide_yields_working_calls(
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()
 
-    copy, make_key, look = [commands for _, _, commands in section_steps(SECOND) if commands]
+    copy, make_key, look = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
     second.run(copy)
     keys = [first.run(make_key), second.run(make_key.replace("--node 1", "--node 2"))]
     (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", GUIDE, re.MULTILINE | re.DOTALL)

@@ -30,7 +30,7 @@ async def on_request(request):
         await request.sleep(1.0)
     request.reply(STATUS)
 """
-TESTED = (
+SELF_TESTING_POLICY = (
     POLICY
     + """
 
@@ -44,7 +44,7 @@ pytestmark = pytest.mark.compiled
 
 
 def policy_server(make_server: ServerFactory) -> Server:
-    return make_server(SETTINGS, "sip", TESTED.replace("STATUS", "210")).start()
+    return make_server(SETTINGS, "sip", SELF_TESTING_POLICY.replace("STATUS", "210")).start()
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +56,7 @@ def steady(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     server.cleanup()
 
 
-def write(server: Server, status: int, text: str = TESTED) -> None:
+def write(server: Server, status: int, text: str = SELF_TESTING_POLICY) -> None:
     (server.directory / "policy.py").write_text(text.replace("STATUS", str(status)))
 
 
@@ -66,13 +66,13 @@ def revisions(server: Server) -> set[int]:
 
 def reload(server: Server) -> str:
     """Send SIGHUP, wait for the outcome, and return the new log output."""
-    before, said = outcomes(server), server.log
+    before, said = reload_count(server), server.log
     server.signal(signal.SIGHUP)
-    wait_for(lambda: outcomes(server) > before)
+    wait_for(lambda: reload_count(server) > before)
     return server.log.removeprefix(said)
 
 
-def outcomes(server: Server) -> int:
+def reload_count(server: Server) -> int:
     found = server.ctl("get_statistics", "reloads", "reloads_refused")
     return sum(found.values())
 
@@ -104,7 +104,7 @@ def test_new_policy_and_settings_apply_to_all_processes(make_server):
     assert "reloaded edition=2 changed=registrar.max_expires,policy" in server.log
 
 
-def command(server: Server) -> tuple[int, str, str]:
+def run_reload_command(server: Server) -> tuple[int, str, str]:
     words = [sys.executable, "-m", "workers", "reload", "-c", str(server.config_path)]
     ran = subprocess.run(words, cwd=SOURCES, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
     return ran.returncode, ran.stdout, ran.stderr
@@ -114,10 +114,10 @@ def test_reload_command_reports_the_outcome(make_server):
     server = policy_server(make_server)
     good = server.config_path.read_text()
     server.config_path.write_text(good + "[registrar]\nmax_expires = 3600\n")
-    assert command(server) == (0, "reloaded: edition 2, changed: registrar.max_expires\n", "")
-    assert command(server) == (0, "reloaded: edition 3, changed: nothing\n", "")
+    assert run_reload_command(server) == (0, "reloaded: edition 2, changed: registrar.max_expires\n", "")
+    assert run_reload_command(server) == (0, "reloaded: edition 3, changed: nothing\n", "")
     server.config_path.write_text(good + "[registrar]\nmax_expires = 0\nmin = 1\n")
-    status, said, reasons = command(server)
+    status, said, reasons = run_reload_command(server)
     assert (status, said) == (1, "")
     first, second, last = reasons.splitlines()
     assert "[registrar] max_expires must be at least" in first
@@ -125,7 +125,7 @@ def test_reload_command_reports_the_outcome(make_server):
     assert last == "Nothing has changed."
     wait_for(lambda: revisions(server) == {3})  # each process applies it in its next iteration
     server.stop()
-    assert command(server)[0] == ExitStatus.NOT_RUNNING
+    assert run_reload_command(server)[0] == ExitStatus.NOT_RUNNING
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_invalid_settings_are_rejected_with_reason(steady, what, said):
         ("import sys\nsys.exit(3)", "SystemExit"),
         ("import os\nos._exit(3)", "exit status 3"),
         ("import os\nos.kill(os.getpid(), 9)", "SIGKILL"),
-        (TESTED.replace("STATUS", "299"), "299 is not for us"),
+        (SELF_TESTING_POLICY.replace("STATUS", "299"), "299 is not for us"),
         ("x = 1", "no `async def on_request"),
     ],
 )
@@ -195,11 +195,11 @@ def test_reloads_under_load_lose_nothing(make_server):
         for number in range(RELOADS):
             broken = number % 3 == 2
             good += not broken
-            write(server, 210, "1 / 0" if broken else TESTED)
-            before = outcomes(server)
+            write(server, 210, "1 / 0" if broken else SELF_TESTING_POLICY)
+            before = reload_count(server)
             server.signal(signal.SIGHUP)
             rounds = 0
-            while outcomes(server) == before:
+            while reload_count(server) == before:
                 rounds += 1
                 sent = {f"l{number}-{rounds}-{index}" for index in range(50)}
                 for call_id in sent:
@@ -215,10 +215,10 @@ def test_signals_during_reload_are_coalesced(make_server):
     for _ in range(50):
         server.signal(signal.SIGHUP)
     wait_for(lambda: min(revisions(server)) >= 2)
-    before = outcomes(server)
+    before = reload_count(server)
     write(server, 230)
     server.signal(signal.SIGHUP)
-    wait_for(lambda: outcomes(server) > before)
+    wait_for(lambda: reload_count(server) > before)
     with OptionsPhone(server) as phone:
         wait_for(lambda: status_of(phone, "last") == 230)
     assert server.poll_exit_status() is None

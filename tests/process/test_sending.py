@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.sip_phone import HERE, OptionsPhone
+from tests.process.sip_phone import SERVER_DOMAIN, OptionsPhone
 from tests.support.servers.process_harness import SETTINGS
 
 pytestmark = pytest.mark.compiled
@@ -25,7 +25,7 @@ def test_every_generated_request_gets_its_response(make_server):
     (server.config_path.parent / "policy.py").write_text(POLICY.replace("PORT", str(server.port)))
     server.start()
     with OptionsPhone(server) as bob, OptionsPhone(server) as alice:
-        assert bob.try_register("bob", domain=HERE) == 200
+        assert bob.try_register("bob", domain=SERVER_DOMAIN) == 200
         for number in range(30):
             alice.send_options(f"text{number}", f"call{number}")
             message = bob.expect(method="MESSAGE")

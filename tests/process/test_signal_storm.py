@@ -13,7 +13,7 @@ import pytest
 
 from proxy.errors import SipherdError
 from proxy.shm.repair import check_table_file
-from tests.process.sip_phone import HERE, OptionsPhone
+from tests.process.sip_phone import SERVER_DOMAIN, OptionsPhone
 from tests.support.servers.process_harness import SHORT_TIMEOUT_SETTINGS, Server, wait_for
 
 SUPERVISOR_SIGNALS = (
@@ -41,11 +41,11 @@ def send_random_signal(server: Server, chance: random.Random) -> None:
     if children:
         child, blow = chance.choice(children), chance.choice(CHILD_SIGNALS)
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-            if blow != signal.SIGSTOP or is_watched(child):
+            if blow != signal.SIGSTOP or has_hang_detection(child):
                 os.kill(child, blow)
 
 
-def is_watched(child: int) -> bool:
+def has_hang_detection(child: int) -> bool:
     """Return True if a hang of this child is detected quickly.
 
     The validation process of an upgrade is allowed two minutes.
@@ -90,7 +90,7 @@ def test_server_survives_random_signals_without_losing_bindings(make_server, see
         for step in range(STEPS):
             send_random_signal(server, chance)
             user = f"u{step}"
-            if any(phone.try_register(user, timeout=0.2, domain=HERE) == 200 for _ in range(5)):
+            if any(phone.try_register(user, timeout=0.2, domain=SERVER_DOMAIN) == 200 for _ in range(5)):
                 promised.add(user)
             assert server.poll_exit_status() is None, server.log
         assert promised
@@ -100,13 +100,13 @@ def test_server_survives_random_signals_without_losing_bindings(make_server, see
             send_random_signal(server, chance)
         server.signal(signal.SIGTERM)
         for _ in range(3):
-            strike_order(server, chance)
+            send_signals_randomly(server, chance)
     assert server.wait(ENDS_WITHIN_S) == 0
     assert not check_table_file(str(server.runtime_dir / "location.table")).errors
     server.start()
     assert promised <= registered(server)
 
 
-def strike_order(server: Server, chance: random.Random) -> None:
+def send_signals_randomly(server: Server, chance: random.Random) -> None:
     with contextlib.suppress(ProcessLookupError):
         server.signal(chance.choice(SUPERVISOR_SIGNALS))

@@ -81,12 +81,12 @@ def test_watchdog_is_notified_only_while_all_processes_run(make_server, manager)
     wait_for(lambda: manager.has_received("WATCHDOG=1"))
     os.kill(server.workers()[0], signal.SIGSTOP)
     # Notifications from before the stop may still arrive; after that there are none.
-    wait_for(lambda: not fed_within(manager, 1.5))
+    wait_for(lambda: not is_watchdog_notified_within(manager, 1.5))
     os.kill(server.workers()[0], signal.SIGCONT)
-    wait_for(lambda: fed_within(manager, 1.5))
+    wait_for(lambda: is_watchdog_notified_within(manager, 1.5))
 
 
-def fed_within(manager: Manager, seconds: float) -> bool:
+def is_watchdog_notified_within(manager: Manager, seconds: float) -> bool:
     before = manager.listen().count("WATCHDOG=1")
     try:
         wait_for(lambda: manager.listen().count("WATCHDOG=1") > before, seconds)

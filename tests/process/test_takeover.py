@@ -107,7 +107,7 @@ def activate(server: Server, other: Server) -> None:
     wait_for(lambda: is_tag_active(server) and not is_tag_active(other))
 
 
-def records(directory: Path) -> dict[int, list[str]]:
+def cdr_dialog_ids(directory: Path) -> dict[int, list[str]]:
     """Return the dialog IDs in each node's CDR file."""
     found = {}
     for node in (1, 2):
@@ -128,14 +128,14 @@ def test_pings_byes_and_cdrs_follow_the_active_tag(two, ends, tmp_path):
     activate(other, one)
     ends.respond_for(0.2)  # requests that were already in flight
     moved = len(ends.received)
-    ends.respond_until(lambda: len(records(tmp_path)[2]) == 1)
+    ends.respond_until(lambda: len(cdr_dialog_ids(tmp_path)[2]) == 1)
     askers = [port for method, port in ends.received[moved:] if method == "OPTIONS"]
     assert askers.count(one.port) <= 2, "only the pings that were due when it lost the tag"
     assert other.port in askers
     assert ends.sender_ports("BYE") == {other.port}
     activate(one, other)
     ends.respond_for(2 * PING_S)
-    written = records(tmp_path)
+    written = cdr_dialog_ids(tmp_path)
     assert (len(written[1]), len(written[2])) == (0, 1)
 
 
@@ -182,8 +182,8 @@ def test_stopping_node_hands_over_its_tag(two, ends):
     assert is_tag_active(other)
 
 
-TAGGED = '[location]\nsharing_tag = "vip"'
-PATIENT = """
+TAG_SETTINGS = '[location]\nsharing_tag = "vip"'
+RING_TIMEOUT_POLICY = """
 from proxy.registrar.lookup import target_for
 
 async def on_request(request):
@@ -194,9 +194,9 @@ async def on_request(request):
 
 
 def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, ends, tmp_path):
-    (tmp_path / "policy.py").write_text(PATIENT.replace("GATEWAY", ends.callee.address))
+    (tmp_path / "policy.py").write_text(RING_TIMEOUT_POLICY.replace("GATEWAY", ends.callee.address))
     script = f'[routing]\nscript = "{tmp_path}/policy.py"\n'
-    pair = Pair(lambda text, worker: make_server(text.replace("[location]", TAGGED), worker))
+    pair = Pair(lambda text, worker: make_server(text.replace("[location]", TAG_SETTINGS), worker))
     more = "insecure = true\n" + script
     one, other = start_both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
     activate(one, other)

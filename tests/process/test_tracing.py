@@ -18,17 +18,17 @@ from tests.support.servers.stream_phone import StreamPhone
 from tests.support.sip.hep import CapturedMessage, Collector
 from tests.support.streams.pki import certificate
 
-SERVED = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
+SERVER_SETTINGS = SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]')
 
 
-class Traced:
+class TracedServer:
     """A server on UDP and TLS with phones, and a name for each port in ladder diagrams."""
 
     def __init__(self, make: ServerFactory, directory: Path, more: str = "") -> None:
         path, key = certificate(directory, DOMAIN)
         self.tls = free_port()
         self.server = make(
-            f'{SERVED}{more}[tls]\ncertificate = "{path}"\nkey = "{key}"\n'.replace(
+            f'{SERVER_SETTINGS}{more}[tls]\ncertificate = "{path}"\nkey = "{key}"\n'.replace(
                 "[workers]", f'tls = ["127.0.0.1:{self.tls}"]\n[workers]', 1
             ),
             "sip",
@@ -60,7 +60,7 @@ class Traced:
         return found
 
 
-CALL = """
+CALL_LADDER = """
 alice -> server: INVITE
 server -> bob: INVITE
 bob -> server: 180 Ringing
@@ -75,7 +75,7 @@ def test_homer_gets_all_messages_without_credentials(
 ) -> None:
     with Collector("udp") as homer:
         hep = f'[trace]\nhep = "udp:127.0.0.1:{homer.port}"\n[nat]\nping = 1\n'
-        traced = Traced(make_server, tmp_path, hep)
+        traced = TracedServer(make_server, tmp_path, hep)
         wait_for(lambda: traced.server.ctl("trace")["global"] == "on")
         with traced.phone("alice", "TLS") as alice, traced.phone("bob") as bob:
             alice.send(alice.request("OPTIONS", headers="Authorization: Digest x=secret\r\n"))
@@ -84,7 +84,7 @@ def test_homer_gets_all_messages_without_credentials(
         with traced.phone("carol", contact="<sip:carol@192.168.1.5>") as carol:
             carol.respond(carol.expect(method="OPTIONS"), 200, "OK")
             copies = homer.wait_for_line("SIP/2.0 200 OK", 13)
-    assert traced.ladder(copies, "INVITE") == 2 * CALL
+    assert traced.ladder(copies, "INVITE") == 2 * CALL_LADDER
     assert traced.ladder(copies, "OPTIONS")[:4] == [
         "alice -> server: OPTIONS",
         "server -> alice: 200 OK",
@@ -101,7 +101,7 @@ def test_filtered_trace_ends_when_collector_disconnects(
     make_server: ServerFactory, tmp_path: Path
 ) -> None:
     """Mimics the control panel, which starts listening only after sending the command."""
-    traced = Traced(make_server, tmp_path)
+    traced = TracedServer(make_server, tmp_path)
     ctl = traced.server.ctl
     with Collector("tcp") as panel:
         asked = {"id": "1f", "uri": f"hep:127.0.0.1:{panel.port};transport=tcp;version=3"}
@@ -115,7 +115,7 @@ def test_filtered_trace_ends_when_collector_disconnects(
             make_two_calls(bob, alice)
             make_two_calls(alice, bob)
             copies = panel.wait_for_line("SIP/2.0 200 OK", 9)
-        assert traced.ladder(copies, "INVITE") == 2 * CALL
+        assert traced.ladder(copies, "INVITE") == 2 * CALL_LADDER
     wait_for(lambda: ctl("trace")["trace destinations"] == [])
     wait_for(lambda: "the collector closed the connection" in traced.server.log)
 
@@ -123,7 +123,7 @@ def test_filtered_trace_ends_when_collector_disconnects(
 def test_unreachable_collector_does_not_block_server(
     make_server: ServerFactory, tmp_path: Path
 ) -> None:
-    traced = Traced(make_server, tmp_path)
+    traced = TracedServer(make_server, tmp_path)
     ctl = traced.server.ctl
     with traced.server.config_path.open("a") as file:
         file.write(f'[trace]\nhep = "udp:127.0.0.1:{free_port()}"\n')
@@ -145,7 +145,7 @@ def test_unreachable_collector_does_not_block_server(
 @pytest.mark.skipif(not shutil.which("opensips-cli"), reason="PyPI's opensipscli is missing")
 def test_opensips_cli_prints_a_call(make_server: ServerFactory, tmp_path: Path) -> None:
     port = free_port()
-    traced = Traced(make_server, tmp_path, f'[control]\nhttp = "127.0.0.1:{port}"\n')
+    traced = TracedServer(make_server, tmp_path, f'[control]\nhttp = "127.0.0.1:{port}"\n')
     asked = ["-o", "communication_type=http", "-o", f"url=http://127.0.0.1:{port}/mi"]
     path = tmp_path / "said"
     with path.open("wb") as output:
@@ -182,7 +182,7 @@ def test_sngrep_counts_calls(make_server: ServerFactory, tmp_path: Path) -> None
         )
     try:
         wait_for(lambda: b"Dialog count: 0" in path.read_bytes())
-        traced = Traced(make_server, tmp_path, hep)
+        traced = TracedServer(make_server, tmp_path, hep)
         wait_for(lambda: traced.server.ctl("trace")["global"] == "on")
         with traced.phone("alice") as alice, traced.phone("bob", "TLS") as bob:
             make_two_calls(alice, bob)

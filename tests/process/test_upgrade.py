@@ -28,7 +28,7 @@ from tests.support.servers.process_harness import SETTINGS, SOURCES, Server, is_
 from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
-Make = Callable[..., Server]
+ServerFactory = Callable[..., Server]
 WAIT_TIMEOUT_S = 120.0  # allows loading the program four times on a busy machine
 
 # The real worker requires the compiled modules.
@@ -43,7 +43,7 @@ def programs(tmp_path: Path) -> InstalledVersions:
 
 
 @pytest.fixture
-def running(make_server: Make, programs: InstalledVersions) -> Iterator[Server]:
+def running(make_server: ServerFactory, programs: InstalledVersions) -> Iterator[Server]:
     """A server of version 1."""
     server = make_server(SETTINGS, "sip")
     programs.install("1")
@@ -69,7 +69,7 @@ def upgrade(server: Server, outcome: str) -> None:
     wait_for(lambda: server.log.count(outcome) > before, WAIT_TIMEOUT_S)
 
 
-def answers(server: Server, name: str) -> bool:
+def assert_responds(server: Server, name: str) -> bool:
     with OptionsPhone(server) as phone:
         sent = {f"{name}-{number}" for number in range(20)}
         for call_id in sent:
@@ -97,7 +97,7 @@ def test_upgrade_succeeds_while_commands_keep_working(running, programs):
     after = running.children()
     assert len(after) == len(before)
     assert not set(after.values()) & set(before.values())
-    assert answers(running, "new")
+    assert assert_responds(running, "new")
     # A second upgrade works like the first.
     programs.install("3")
     running.signal(signal.SIGUSR2)
@@ -127,7 +127,7 @@ def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
     assert server.stop() == 0
 
 
-BROKEN = {
+BROKEN_VERSIONS = {
     "no Python": (
         {"control/process": ("class JsonRpcServer:", "class JsonRpcServer")},
         "SyntaxError",
@@ -153,18 +153,18 @@ BROKEN = {
 
 def test_incompatible_version_is_rejected_with_reason(running, programs):
     before = running.children()
-    for number, (name, (edits, said)) in enumerate(BROKEN.items(), 2):
+    for number, (name, (edits, said)) in enumerate(BROKEN_VERSIONS.items(), 2):
         programs.install(str(number), edits)
         upgrade(running, "upgrade refused")
         assert said in running.log, name
     assert running.children() == before
     assert versions(running) == {"1"}
-    assert answers(running, "still")
+    assert assert_responds(running, "still")
     refused = running.ctl("get_statistics", "upgrades_refused")
-    assert refused == {"sipherd:upgrades_refused": len(BROKEN)}
+    assert refused == {"sipherd:upgrades_refused": len(BROKEN_VERSIONS)}
 
 
-def with_more(target: str) -> dict[str, tuple[str, str]]:
+def edits_for_extra_role(target: str) -> dict[str, tuple[str, str]]:
     """Return the edits for a version with an extra process role and more counters."""
     point = '"workers.timekeeper.process", shutdown_grace_s=grace_s),\n'
     return {
@@ -178,24 +178,24 @@ def with_more(target: str) -> dict[str, tuple[str, str]]:
 
 def test_upgrade_to_version_with_more_roles_and_counters(running, programs):
     before = running.children()
-    programs.install("2", with_more("lambda child: 1 / 0"))
+    programs.install("2", edits_for_extra_role("lambda child: 1 / 0"))
     upgrade(running, "upgrade failed")
     assert "version 2: further could not start" in running.log
     wait_for(lambda: running.children().keys() == before.keys(), WAIT_TIMEOUT_S)
     assert versions(running) == {"1"}
     # The new role starts, but another process fails, so the new role is removed again.
     control = {"control/process": ("asyncio.run(_serve(process_context))", "1 / 0")}
-    programs.install("2-more", {**with_more('"workers.timekeeper.process"'), **control})
+    programs.install("2-more", {**edits_for_extra_role('"workers.timekeeper.process"'), **control})
     upgrade(running, "version 2-more: control could not start")
     wait_for(lambda: versions(running) == {"1"}, WAIT_TIMEOUT_S)
-    programs.install("3", with_more('"workers.timekeeper.process"'))
+    programs.install("3", edits_for_extra_role('"workers.timekeeper.process"'))
     upgrade(running, " upgraded version=3 before=1")
     wait_for(lambda: versions(running) == {"3"}, WAIT_TIMEOUT_S)
     assert len(running.children()) == len(before) + 1
     assert (running.runtime_dir / "processes-2.table").exists()
-    assert answers(running, "new")
+    assert assert_responds(running, "new")
     # A further upgrade inherits the additions.
-    programs.install("4", with_more('"workers.timekeeper.process"'))
+    programs.install("4", edits_for_extra_role('"workers.timekeeper.process"'))
     upgrade(running, " upgraded version=4 before=3")
     assert running.ctl("get_statistics", "upgrades") == {"sipherd:upgrades": 2}
 
@@ -221,7 +221,7 @@ def test_failure_after_validation_is_rolled_back(running, programs):
     assert "version 4: control could not start" in running.log
     wait_for(lambda: versions(running) == {"1"}, WAIT_TIMEOUT_S)
     wait_for(lambda: len(running.children()) == len(before), WAIT_TIMEOUT_S)
-    assert answers(running, "still")
+    assert assert_responds(running, "still")
     assert running.ctl("get_statistics", "upgrades_failed") == {"sipherd:upgrades_failed": 3}
 
 
@@ -239,10 +239,10 @@ def test_killed_validation_and_concurrent_signals_are_harmless(running, programs
     wait_for(lambda: " upgraded version=3" in running.log, WAIT_TIMEOUT_S)
     wait_for(lambda: " reloaded " in running.log, WAIT_TIMEOUT_S)
     wait_for(lambda: len(running.children()) == 6 and versions(running) == {"3"}, WAIT_TIMEOUT_S)
-    assert answers(running, "all")
+    assert assert_responds(running, "all")
 
 
-STORED = """
+STORAGE_SETTINGS = """
 [storage]
 urls = ["sqlite:///DATABASE"]
 mode = "single-instance-sql-write-through"
@@ -258,7 +258,7 @@ def stored(pair: Pair, programs: InstalledVersions, tmp_path: Path) -> tuple[Ser
     node, other = pair.node(1, pair.url(2)), pair.node(2, pair.url(1))
     create_tables(url := f"sqlite:///{tmp_path}/node.db")
     add_user(url, "alice", "example.com", "example.com", "secret")
-    settings = STORED.replace("DATABASE", f"{tmp_path}/node.db")
+    settings = STORAGE_SETTINGS.replace("DATABASE", f"{tmp_path}/node.db")
     node.config_path.write_text(node.config_path.read_text() + settings)
     programs.install("1")
     node.program = programs.current_symlink
@@ -333,7 +333,7 @@ class Installation:
         (packages,) = path.glob("lib/python*/site-packages")
         (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('platlib')}\n")
         pip = [sys.executable, "-m", "pip", "--python", path, "install", "-q", "--no-index"]
-        subprocess.run([*pip, "--no-deps", "--no-build-isolation", sources], check=True, env=PLAIN)
+        subprocess.run([*pip, "--no-deps", "--no-build-isolation", sources], check=True, env=PURE_ENVIRONMENT)
         return path
 
     def copy(self, before: str, version: str) -> Path:
@@ -353,7 +353,7 @@ class Installation:
         os.replace(link, self.current)
 
 
-PLAIN = {**os.environ, "SIPHERD_PURE": "1"}  # there is nothing to compile
+PURE_ENVIRONMENT = {**os.environ, "SIPHERD_PURE": "1"}  # there is nothing to compile
 
 
 class InstalledServer(Server):
@@ -364,7 +364,7 @@ class InstalledServer(Server):
     def launch(self) -> Server:
         words = [self.command, "run", "-c", self.config_path]
         with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(words, stderr=log, env=PLAIN)
+            self.process = subprocess.Popen(words, stderr=log, env=PURE_ENVIRONMENT)
         return self
 
 
@@ -388,5 +388,5 @@ def test_upgrade_uses_version_that_symlink_points_to(tmp_path):
         server.cleanup()
     # Version 0.1.0 servers run the new command with their own Python.
     words = [first / "bin" / "python", second / "bin" / "sipherd", "--version"]
-    stdout = subprocess.run(words, check=True, capture_output=True, text=True, env=PLAIN).stdout
+    stdout = subprocess.run(words, check=True, capture_output=True, text=True, env=PURE_ENVIRONMENT).stdout
     assert stdout == f"sipherd 0.8.2 in {second}\n"

@@ -58,7 +58,7 @@ class Peers:
             text = text.replace(name, str(sock.getsockname()[1]))
         return text
 
-    def answer_web(self) -> None:
+    def respond_to_http(self) -> None:
         """Respond to the killed worker's HTTP request and then to the new one."""
         self.web.settimeout(10)
         for _ in range(2):
@@ -66,7 +66,7 @@ class Peers:
             connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
             connection.close()
 
-    def answer_names(self) -> None:
+    def respond_to_dns(self) -> None:
         """Respond to DNS queries with the phone's address until the phone is called."""
         self.phone.settimeout(0.05)
         while True:
@@ -103,7 +103,7 @@ def frozen(server: Server, name: str) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-def lose_workers(server: Server) -> None:
+def kill_workers(server: Server) -> None:
     """Kill all workers and wait for their replacements."""
     before = server.workers()
     for pid in before:
@@ -134,9 +134,9 @@ def caller(server: Server) -> Iterator[Callable[[str], None]]:
 
 def test_invite_awaiting_http_survives_worker_crash(server, peers, caller):
     caller("web")
-    lose_workers(server)
+    kill_workers(server)
     caller("web")
-    peers.answer_web()
+    peers.respond_to_http()
     caller.client.settimeout(10)
     assert caller.client.recv(4_096).startswith(b"SIP/2.0 200")
 
@@ -144,7 +144,7 @@ def test_invite_awaiting_http_survives_worker_crash(server, peers, caller):
 def test_invite_awaiting_sql_survives_worker_crash(server, caller):
     with frozen(server, "storage"):
         caller("database")
-        lose_workers(server)
+        kill_workers(server)
         caller("database")
     caller.client.settimeout(10)
     assert caller.client.recv(4_096).startswith(b"SIP/2.0 200")
@@ -152,8 +152,8 @@ def test_invite_awaiting_sql_survives_worker_crash(server, caller):
 
 def test_invite_awaiting_dns_survives_worker_crash(server, peers, caller):
     caller("names")
-    lose_workers(server)
+    kill_workers(server)
     caller("names")
-    peers.answer_names()
+    peers.respond_to_dns()
     caller.client.settimeout(10)
     assert caller.client.recv(4_096).startswith(b"SIP/2.0 100")

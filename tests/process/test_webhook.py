@@ -19,7 +19,7 @@ from loadtests.phones.phone import Phone, establish_call, hang_up
 from tests.support.servers.process_harness import SETTINGS, wait_for
 
 KEY = b"0123456789abcdef"
-HERE = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
+NODE_SETTINGS = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
 MORE = f"""
 [dialog]
 enabled = true
@@ -36,14 +36,14 @@ KILLED_ROLES = ("timekeeper", "lookups", "udp worker 1", "udp worker 2", "udp wo
 class Receiver(BaseHTTPRequestHandler):
     """An HTTP handler that checks the signature and stores the events."""
 
-    taken: list[dict[str, Any]]
+    events: list[dict[str, Any]]
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
         name, sent_at = self.headers["webhook-id"], self.headers["webhook-timestamp"]
         signed = hmac.digest(KEY, f"{name}.{sent_at}.".encode() + body, "sha256")
         assert self.headers["webhook-signature"] == "v1," + base64.b64encode(signed).decode()
-        self.taken += json.loads(body)["events"]
+        self.events += json.loads(body)["events"]
         self.send_response(204)
         self.end_headers()
 
@@ -63,7 +63,7 @@ def receive(port: int) -> Iterator[Any]:
 
     def begin() -> list[dict[str, Any]]:
         taken: list[dict[str, Any]] = []
-        handler = type("Taking", (Receiver,), {"taken": taken})
+        handler = type("RecordingReceiver", (Receiver,), {"events": taken})
         server = ThreadingHTTPServer(("127.0.0.1", port), handler)
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
@@ -91,7 +91,7 @@ def statistic(server, name: str) -> int:
 
 
 def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
-    server = make_server(HERE + MORE.replace("PORT", str(port)), "sip").start()
+    server = make_server(NODE_SETTINGS + MORE.replace("PORT", str(port)), "sip").start()
     to = ("127.0.0.1", server.port)
     with Phone("alice", to) as alice, Phone("bob", to) as bob, Phone("carol", to) as carol:
         for phone in (alice, bob, carol):

@@ -21,7 +21,7 @@ from tests.support.shm.processes import child_processes, crash_points, killed_at
 TABLE = 1
 
 
-def everything(reader: ChangeReader, now_ms: int = 0) -> list[TableChange]:
+def read_all(reader: ChangeReader, now_ms: int = 0) -> list[TableChange]:
     return reader.read_changes(1_000_000, now_ms)
 
 
@@ -60,7 +60,7 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     assert table.commit(b"nobody", 0, None, 0, 0), "deleting a missing key changes nothing"
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], b"newer", 0, 1)
     table.commit(b"alice", table.read_with_commit_stamp(b"alice")[1], None, 0, 0)
-    assert everything(reader) == [make_table_change(TABLE, b"alice")] * 3
+    assert read_all(reader) == [make_table_change(TABLE, b"alice")] * 3
     assert (
         ring.ring_slot_count
         < inserted_at
@@ -77,7 +77,7 @@ def test_keys_of_every_length_round_trip(keys):
     reader = ChangeReader(ring)
     for key in keys:
         ring.append_change(TABLE, key)
-    assert [change.key for change in everything(reader)] == keys
+    assert [change.key for change in read_all(reader)] == keys
     assert not reader.has_missed_changes
 
 
@@ -86,7 +86,7 @@ def test_reader_follows_the_ring_across_many_wraps(ring):
     for number in range(1_000):
         key = b"%d" % number * (1 + number % 40)
         ring.append_change(TABLE, key)
-        assert everything(reader) == [make_table_change(TABLE, key)]
+        assert read_all(reader) == [make_table_change(TABLE, key)]
 
 
 def test_read_limit_leaves_remaining_changes_for_the_next_read(ring):
@@ -94,30 +94,30 @@ def test_read_limit_leaves_remaining_changes_for_the_next_read(ring):
     for number in range(10):
         ring.append_change(TABLE, b"%d" % number)
     assert len(reader.read_changes(3, 0)) == 3
-    assert [change.key for change in everything(reader)] == [b"%d" % n for n in range(3, 10)]
+    assert [change.key for change in read_all(reader)] == [b"%d" % n for n in range(3, 10)]
 
 
 def test_overrun_reader_is_flagged_and_can_resume(ring):
     reader = ChangeReader(ring)
     for number in range(65):
         ring.append_change(TABLE, b"%d" % number)
-    assert everything(reader) == []
+    assert read_all(reader) == []
     assert reader.has_missed_changes
     reader.skip_to_ring_head()
     ring.append_change(TABLE, b"next")
-    assert everything(reader) == [make_table_change(TABLE, b"next")]
+    assert read_all(reader) == [make_table_change(TABLE, b"next")]
 
 
 def test_oversized_key_forces_readers_to_resynchronize(ring):
     reader = ChangeReader(ring)
     assert ring.append_change(TABLE, bytes(MAX_KEY_BYTES + 1)) == ring.head_position
-    everything(reader)
+    read_all(reader)
     assert reader.has_missed_changes
     reader.skip_to_ring_head()
     assert not reader.has_missed_changes
     later = ChangeReader(ring)
     ring.append_change(TABLE, b"alice")
-    assert everything(reader) == everything(later) == [make_table_change(TABLE, b"alice")]
+    assert read_all(reader) == read_all(later) == [make_table_change(TABLE, b"alice")]
 
 
 def test_corrupt_entry_is_reported_as_overrun(ring):
@@ -125,7 +125,7 @@ def test_corrupt_entry_is_reported_as_overrun(ring):
     ring.append_change(TABLE, b"alice@example.com")
     at = 8192 + (reader.position % 64) * 64
     ring.arena.put(at + 20, b"\xff")
-    assert everything(reader) == []
+    assert read_all(reader) == []
     assert reader.has_missed_changes
 
 
@@ -135,12 +135,12 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
         assert killed_at(2, lambda: ring.append_change(TABLE, b"dying"))
         ring.append_change(TABLE, b"after")
         assert (
-            everything(reader, now) == everything(reader, now + STALLED_WRITER_TIMEOUT_MS - 1) == []
+            read_all(reader, now) == read_all(reader, now + STALLED_WRITER_TIMEOUT_MS - 1) == []
         )
         if now == 1_000:
             reader.skip_to_ring_head()
         else:
-            assert everything(reader, now + STALLED_WRITER_TIMEOUT_MS) == [
+            assert read_all(reader, now + STALLED_WRITER_TIMEOUT_MS) == [
                 make_table_change(TABLE, b"after")
             ]
     assert not reader.has_missed_changes
@@ -170,11 +170,11 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
             table.commit(key, table.read_with_commit_stamp(key)[1], before, 0, 1)
             reader, known = ChangeReader(ring), table.read_with_commit_stamp(key)[0]
             kill(table.commit, key, table.read_with_commit_stamp(key)[1], after, 1000, 1)
-            table_changes = everything(reader)
+            table_changes = read_all(reader)
             if table_changes:  # a notified reader must find the change in the table
                 assert table.read_with_commit_stamp(key)[0] == after
             reclaim_leaked_slots(table, 1)
-            table_changes += [*everything(reader), *everything(reader, STALLED_WRITER_TIMEOUT_MS)]
+            table_changes += [*read_all(reader), *read_all(reader, STALLED_WRITER_TIMEOUT_MS)]
             table_changes += [
                 change
                 for now in range(2, 12)
@@ -206,7 +206,7 @@ def test_concurrent_writers_lose_no_changes():
             mine += reader.read_changes(500, 0)
         pids = [pid for pid in pids if os.waitpid(pid, os.WNOHANG) == (0, 0)]
     for mine, reader in zip(told, readers, strict=True):
-        mine += everything(reader)
+        mine += read_all(reader)
         assert not reader.has_missed_changes
         for writer in range(4):
             keys = [change.key for change in mine if change.table == writer]

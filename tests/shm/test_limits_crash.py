@@ -39,13 +39,13 @@ def make(capacity: int = 4) -> RateLimitTable:
     return RateLimitTable.create(None, capacity, TIMING, seed=7)
 
 
-def passing(pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now: int) -> int:
+def count_admitted(pipes: RateLimitTable, name: bytes, limit: int, algorithm: int, now: int) -> int:
     return sum(
         pipes.check_request(name, limit, algorithm, now) == ADMITTED for _ in range(limit + 5)
     )
 
 
-def is_sound(pipes: RateLimitTable) -> bool:
+def assert_consistent(pipes: RateLimitTable) -> bool:
     """Assert that names, entries and the count agree after the lock has been taken once."""
     names = [pipe.name for pipe in pipe_view.list_pipes(pipes, NOW)]
     assert len(set(names)) == len(names) == pipes.pipe_count
@@ -65,14 +65,14 @@ def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
         for _ in range(taken):
             pipes.check_request(b"p", 5, algorithm, NOW)
         kill(pipes.check_request, b"p", 5, algorithm, NOW + 1)
-        left = passing(pipes, b"p", 5, algorithm, NOW + 1)
+        left = count_admitted(pipes, b"p", 5, algorithm, NOW + 1)
         if algorithm == ALGORITHM_CPU_FEEDBACK:
             assert left == 10
         else:
             assert 5 - taken - 1 <= left <= 5 - taken
-        assert passing(pipes, b"p", 5, algorithm, NOW + 9_000) in (5, 10)
+        assert count_admitted(pipes, b"p", 5, algorithm, NOW + 9_000) in (5, 10)
         assert pipes.check_request(b"other", 5, algorithm, NOW + 9_000) == ADMITTED
-        assert is_sound(pipes)
+        assert assert_consistent(pipes)
 
 
 def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
@@ -88,7 +88,7 @@ def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
         ]
         assert verdicts.count(ADMITTED) == 4
         assert verdicts.count(PIPE_TABLE_FULL) == 1
-        assert is_sound(pipes)
+        assert assert_consistent(pipes)
 
 
 def test_crash_during_pipe_expiry_and_again_during_repair():
@@ -113,7 +113,7 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
                 pipes.check_request(b"last", 5, ALGORITHM_SLOT_BASED_TAILDROP, NOW + 8_000_000)
                 == ADMITTED
             )
-            assert is_sound(pipes)
+            assert assert_consistent(pipes)
             assert pipes.pipe_count == 1
 
 
@@ -131,7 +131,7 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
         assert dump is not None
         assert dump.counts_by_peer.get(2, 0) in (0, 3, 7)
         told[1]()
-        assert passing(pipes, b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW) == 3
+        assert count_admitted(pipes, b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW) == 3
 
 
 def test_crash_in_flood_detection_bans_no_other_source():
@@ -162,10 +162,10 @@ LIMIT = 100
 WINDOW_MS = 300
 SLOT_MS = 20
 RUN_MS = 4 * WINDOW_MS
-QUICK = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval=True)
+FAST_TIMING = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, is_limit_per_interval=True)
 
 
-BEGIN = 1_000 * WINDOW_MS
+START_MS = 1_000 * WINDOW_MS
 STEP_MS = 5
 
 
@@ -180,7 +180,7 @@ def offer(
             due = now * LIMIT * load // (WORKERS * WINDOW_MS)
             while sent < due:
                 sent += 1
-                if pipes.check_request(b"trunk", LIMIT, algorithm, BEGIN + now) == ADMITTED:
+                if pipes.check_request(b"trunk", LIMIT, algorithm, START_MS + now) == ADMITTED:
                     log.write(struct.pack("=Q", now))
             os.write(answers, file.name.encode())
 
@@ -196,7 +196,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
 
     The clock is simulated, but the order of the workers within a time step is not fixed.
     """
-    pipes = RateLimitTable.create(None, 8, QUICK, seed=7)
+    pipes = RateLimitTable.create(None, 8, FAST_TIMING, seed=7)
     files = [tmp_path / str(number) for number in range(WORKERS)]
     orders, answers = [os.pipe() for _ in files], os.pipe()
     workers = [
@@ -237,7 +237,7 @@ def test_flooding_source_is_reported_once_across_all_workers():
         None, 64, sampling_interval_ms=3_600_000, max_datagrams_per_interval=5_000, seed=7
     )
     source = parse_source_key("192.0.2.1")
-    sent = [BEGIN] * 5_000
+    sent = [START_MS] * 5_000
     assert (
         sum_in_parallel(
             WORKERS,

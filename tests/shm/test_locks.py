@@ -16,42 +16,42 @@ from proxy.shm.repair import check_table, reclaim_leaked_slots, recover_abandone
 from proxy.shm.shared_row_lists import SharedRowLists
 from tests.support.shm.processes import colliding_keys, end, run, spawn_stopped
 
-AT = 4096
+LOCK_OFFSET = 4096
 
 
 @pytest.fixture
 def arena() -> Arena:
     arena = Arena.anonymous(65_536)
-    arena.init_lock(AT)
+    arena.init_lock(LOCK_OFFSET)
     return arena
 
 
 def test_lock_of_a_dead_holder_is_acquired_and_reports_owner_died(arena):
-    assert run(lambda: arena.lock(AT)) == 0
-    assert arena.lock(AT) is True
-    arena.mark_consistent(AT)
-    arena.unlock(AT)
-    assert run(lambda: arena.lock(AT)) == 0
-    assert arena.try_lock(AT) == OWNER_DIED
-    arena.mark_consistent(AT)
-    arena.unlock(AT)
-    assert arena.try_lock(AT) == LOCKED
-    arena.unlock(AT)
+    assert run(lambda: arena.lock(LOCK_OFFSET)) == 0
+    assert arena.lock(LOCK_OFFSET) is True
+    arena.mark_consistent(LOCK_OFFSET)
+    arena.unlock(LOCK_OFFSET)
+    assert run(lambda: arena.lock(LOCK_OFFSET)) == 0
+    assert arena.try_lock(LOCK_OFFSET) == OWNER_DIED
+    arena.mark_consistent(LOCK_OFFSET)
+    arena.unlock(LOCK_OFFSET)
+    assert arena.try_lock(LOCK_OFFSET) == LOCKED
+    arena.unlock(LOCK_OFFSET)
 
 
 def test_lock_released_without_repair_is_reported_as_unusable(arena):
-    assert run(lambda: arena.lock(AT)) == 0
-    assert arena.lock(AT)
-    arena.unlock(AT)
+    assert run(lambda: arena.lock(LOCK_OFFSET)) == 0
+    assert arena.lock(LOCK_OFFSET)
+    arena.unlock(LOCK_OFFSET)
     with pytest.raises(ShmError, match="unusable"):
-        arena.lock(AT)
+        arena.lock(LOCK_OFFSET)
 
 
 def test_unlocking_a_lock_that_is_not_held_raises(arena):
     with pytest.raises(ShmError, match="not held by this process"):
-        arena.unlock(AT)
+        arena.unlock(LOCK_OFFSET)
     with pytest.raises(ShmError, match="cannot be adopted"):
-        arena.mark_consistent(AT)
+        arena.mark_consistent(LOCK_OFFSET)
 
 
 def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
@@ -133,7 +133,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
 )
 def test_locks_held_at_power_failure_are_free_after_attach(tmp_path, create, use):
     table = create(str(tmp_path / "table"))
-    locks = range(AT, getattr(table, "buckets_offset", AT + 1), layout.CACHE_LINE_BYTES)
+    locks = range(LOCK_OFFSET, getattr(table, "buckets_offset", LOCK_OFFSET + 1), layout.CACHE_LINE_BYTES)
     for at in locks:
         table.arena.lock(at)
     left = shutil.copy(tmp_path / "table", tmp_path / "left")
@@ -176,22 +176,22 @@ def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():
 
 
 def test_atomic_word_operations(arena):
-    arena.put_u64(AT, 5)
-    assert arena.fetch_add_u64(AT, 3) == 5
-    arena.add_u64(AT, -1)
-    arena.add_unshared_u64(AT, 2)
-    assert [arena.compare_swap_u64(AT, *pair) for pair in ((8, 1), (9, 1 << 40))] == [False, True]
-    assert arena.u64(AT) == 1 << 40
-    assert [arena.compare_swap_u32(AT, *pair) for pair in ((7, 1), (0, 4))] == [False, True]
-    assert (arena.u32(AT), arena.u16(AT), arena.u32(AT + 4)) == (4, 4, 1 << 8)
+    arena.put_u64(LOCK_OFFSET, 5)
+    assert arena.fetch_add_u64(LOCK_OFFSET, 3) == 5
+    arena.add_u64(LOCK_OFFSET, -1)
+    arena.add_unshared_u64(LOCK_OFFSET, 2)
+    assert [arena.compare_swap_u64(LOCK_OFFSET, *pair) for pair in ((8, 1), (9, 1 << 40))] == [False, True]
+    assert arena.u64(LOCK_OFFSET) == 1 << 40
+    assert [arena.compare_swap_u32(LOCK_OFFSET, *pair) for pair in ((7, 1), (0, 4))] == [False, True]
+    assert (arena.u32(LOCK_OFFSET), arena.u16(LOCK_OFFSET), arena.u32(LOCK_OFFSET + 4)) == (4, 4, 1 << 8)
 
 
 def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
     for place, epoch in enumerate((6, 7, 9, 10, 2**32 - 1)):
-        arena.put_u64(AT + 8 * place, epoch << 32 | 10**place)
-    assert arena.sum_recent_counts(AT, 5, 7, 2) == 110
-    assert arena.sum_recent_counts(AT, 2, 7, 2) == 10
-    assert arena.sum_recent_counts(AT, 5, 2**32 - 1, 7) == 10_001, "epochs wrap around"
+        arena.put_u64(LOCK_OFFSET + 8 * place, epoch << 32 | 10**place)
+    assert arena.sum_recent_counts(LOCK_OFFSET, 5, 7, 2) == 110
+    assert arena.sum_recent_counts(LOCK_OFFSET, 2, 7, 2) == 10
+    assert arena.sum_recent_counts(LOCK_OFFSET, 5, 2**32 - 1, 7) == 10_001, "epochs wrap around"
 
 
 def test_arena_file_is_private_and_preallocated(tmp_path):
@@ -211,12 +211,12 @@ def test_arena_file_is_private_and_preallocated(tmp_path):
     with pytest.raises(ShmError, match="exists already"):
         Arena.create(str(path), 1 << 20)
     joined = Arena.open_shared(str(path))
-    joined.put_u32(AT, 7)
-    assert arena.u32(AT) == 7
+    joined.put_u32(LOCK_OFFSET, 7)
+    assert arena.u32(LOCK_OFFSET) == 7
     arena.close()
     before = path.read_bytes()
     looked = Arena.open_private(str(path))
-    looked.put_u32(AT, 8)
+    looked.put_u32(LOCK_OFFSET, 8)
     assert path.read_bytes() == before, "a private mapping does not change the file"
 
 

@@ -25,12 +25,12 @@ NOW_MS = NOW * 1000
 LIFETIME_MS = 300_000
 
 
-def fresh(nonces: int = 100) -> NonceTable:
+def new_table(nonces: int = 100) -> NonceTable:
     return NonceTable.create(None, nonces, LIFETIME_MS, NOW_MS - 1)
 
 
 def test_retransmission_is_accepted_for_a_limited_time():
-    table = fresh()
+    table = new_table()
     assert table.record_use(7, NOW_MS, 1, 11, NOW) == NONCE_ACCEPTED
     assert RETRANSMISSION_WINDOW_S == 32, "a phone retransmits for 64*T1"
     assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_WINDOW_S) == NONCE_ACCEPTED
@@ -42,7 +42,7 @@ def test_retransmission_is_accepted_for_a_limited_time():
 
 
 def test_every_slot_of_a_set_detects_replays():
-    table = fresh(1)
+    table = new_table(1)
     for twin, verdict in ((1, NONCE_ACCEPTED), (2, NONCE_REPLAYED)):
         found = [
             table.record_use(number + 1, NOW_MS, 1, twin, NOW) for number in range(SLOTS_PER_BUCKET)
@@ -51,7 +51,7 @@ def test_every_slot_of_a_set_detects_replays():
 
 
 def test_out_of_order_nonce_counts_are_accepted_within_the_window():
-    table = fresh()
+    table = new_table()
     assert table.record_use(7, NOW_MS, 100, 1, NOW) == NONCE_ACCEPTED
     assert table.record_use(7, NOW_MS, 36, 1, NOW) == NONCE_ACCEPTED  # 64 behind
     assert table.record_use(7, NOW_MS, 36, 1, NOW) == NONCE_REPLAYED
@@ -64,7 +64,7 @@ def test_out_of_order_nonce_counts_are_accepted_within_the_window():
 @example([1, 2, 65, 1, 2])
 @example([1, 65, 1])
 def test_replay_detection_matches_a_set_model(counts):
-    table = fresh()
+    table = new_table()
     seen: set[int] = set()
     for twin, nc in enumerate(counts, 1):
         known = nc in seen or nc < max(seen, default=0) - 64
@@ -75,9 +75,9 @@ def test_replay_detection_matches_a_set_model(counts):
 
 
 def test_oldest_nonce_is_evicted_and_cannot_be_reused():
-    table = fresh(1)
+    table = new_table(1)
     assert (table.capacity, table.occupied_slot_count) == (SLOTS_PER_BUCKET, 0)
-    assert fresh(SLOTS_PER_BUCKET + 1).capacity == 2 * SLOTS_PER_BUCKET
+    assert new_table(SLOTS_PER_BUCKET + 1).capacity == 2 * SLOTS_PER_BUCKET
     for number in (9, 8, 1, 7, 0, 6, 2, 5, 3, 4):
         assert table.record_use(number + 1, NOW_MS + number, 1, 1, NOW) == NONCE_ACCEPTED
     assert table.record_use(98, NOW_MS, 1, 1, NOW) == NONCE_TOO_OLD, "no stored nonce is older"
@@ -88,7 +88,7 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     assert table.record_use(1, NOW_MS, 2, 2, NOW) == NONCE_TOO_OLD
     assert table.record_use(2, NOW_MS + 1, 1, 2, NOW) == NONCE_REPLAYED  # still known
     assert table.record_use(98, NOW_MS, 1, 2, NOW) == NONCE_TOO_OLD  # as old as the evicted nonce
-    table = fresh(2 * SLOTS_PER_BUCKET)
+    table = new_table(2 * SLOTS_PER_BUCKET)
     for number in range(1, 2 * SLOTS_PER_BUCKET + 6):
         table.record_use(number, NOW_MS + number, 1, 1, NOW)
     assert (table.occupied_slot_count, table.evicted_nonce_count) == (2 * SLOTS_PER_BUCKET, 5), (
@@ -100,7 +100,7 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
 
 
 def test_replacing_an_expired_nonce_is_not_an_eviction():
-    table = fresh(1)
+    table = new_table(1)
     for number in range(SLOTS_PER_BUCKET):
         for nc in (1, 2, 3):
             table.record_use(number + 1, NOW_MS, nc, nc, NOW)
@@ -111,7 +111,7 @@ def test_replacing_an_expired_nonce_is_not_an_eviction():
 
 
 def test_nonce_older_than_the_table_counts_as_used():
-    assert fresh().record_use(7, NOW_MS - 2, 1, 1, NOW) == NONCE_TOO_OLD
+    assert new_table().record_use(7, NOW_MS - 2, 1, 1, NOW) == NONCE_TOO_OLD
 
 
 @pytest.mark.parametrize("back_s", [1, 30, 3_600])
@@ -165,7 +165,7 @@ def test_used_nonces_survive_a_restart(tmp_path):
 
 
 def test_held_lock_times_out():
-    table = fresh(1)
+    table = new_table(1)
     table.arena.lock(4096)
     try:
         with pytest.raises(LockTimeout):
@@ -175,7 +175,7 @@ def test_held_lock_times_out():
 
 
 # Each case: the nonce counts used before the crash, and the count in use during the crash.
-STORIES: dict[str, tuple[list[int], int]] = {
+CRASH_CASES: dict[str, tuple[list[int], int]] = {
     "first use": ([], 1),
     "next": ([1], 2),
     "far ahead": ([1, 2, 3], 500),
@@ -184,12 +184,12 @@ STORIES: dict[str, tuple[list[int], int]] = {
 }
 
 
-@pytest.mark.parametrize("story", STORIES)
+@pytest.mark.parametrize("story", CRASH_CASES)
 @pytest.mark.parametrize("crowded", [False, True])
 def test_crash_never_allows_a_replay(story, crowded):
-    before, last = STORIES[story]
+    before, last = CRASH_CASES[story]
     for kill in crash_points(3):
-        table = fresh(1)
+        table = new_table(1)
         for other in range(SLOTS_PER_BUCKET if crowded else 0):
             for nc in (1, 2, 3):
                 table.record_use(other + 100, NOW_MS + other, nc, 1, NOW)

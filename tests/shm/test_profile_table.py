@@ -34,7 +34,7 @@ def until_full(action: Callable[[int], bool]) -> int:
     raise AssertionError("the table never became full")
 
 
-def patiently(action: Callable[..., bool], *arguments: object) -> bool:
+def retry_on_lock_timeout(action: Callable[..., bool], *arguments: object) -> bool:
     """Call `action`, retrying on lock timeouts caused by a busy machine."""
     while True:
         with suppress(LockTimeout):
@@ -186,7 +186,7 @@ def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
             table.join(key, member, 0, 0, NOW)
 
 
-def by_place(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: int) -> list[bytes]:
+def names_by_slot(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: int) -> list[bytes]:
     """Return a name for each slot but the last, and one that probes from the first to the last."""
     wanting = [[] for _ in range(places)]
     for name in names:
@@ -196,7 +196,7 @@ def by_place(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: in
 
 def test_every_group_slot_is_usable_and_swept():
     table = ProfileTable.create(None, 10, 512)
-    keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256)
+    keys = names_by_slot((b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256)
     for key in keys:
         assert table.join(key, did(1), 0, 0, NOW)
         assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
@@ -220,7 +220,7 @@ def test_every_group_slot_is_usable_and_swept():
 
 def test_every_member_slot_is_usable():
     table, hash32, now = ProfileTable.create(None, 10, 10), 0xFFFF_FFFF, 1_800_000_000
-    dids = by_place(map(did, range(2_000)), lambda each: hash64(each, 255), 128)
+    dids = names_by_slot(map(did, range(2_000)), lambda each: hash64(each, 255), 128)
     for each in dids * 2:
         assert table.join(KEY, each, hash32, 0, now, True)
     assert [*chain(*iter_batches(table.scan_members, 1))] == [
@@ -315,7 +315,7 @@ def test_limit_is_exact_under_a_race(limit):
 
     def contend(which: int) -> int:
         return sum(
-            patiently(table.join, key, did(which << 32 | at << 16 | number), 1, limit, NOW)
+            retry_on_lock_timeout(table.join, key, did(which << 32 | at << 16 | number), 1, limit, NOW)
             for at, key in enumerate(keys)
             for number in range(10 * limit // 4 + 1)
         )
@@ -327,35 +327,35 @@ def test_limit_is_exact_under_a_race(limit):
 # -- Member counts that changed since the last poll -----------------------------------------------
 
 
-BEGAN = 1_000
+STARTED_AT = 1_000
 
 
-def numbered(number: int) -> bytes:
+def dialog_id(number: int) -> bytes:
     return number.to_bytes(16, "little")
 
 
 def test_only_changed_counts_are_reported():
     table = ProfileTable.create(None, 256, 256)
     counts = ProfileCountTracker(table)
-    table.store_peer_count(b"p\0c", 2, 1, 7, BEGAN + 10, BEGAN)
+    table.store_peer_count(b"p\0c", 2, 1, 7, STARTED_AT + 10, STARTED_AT)
     assert (counts.changed_counts(), counts.used_profile_group_count) == ({}, 1), (
         "a peer's members are not counted as local"
     )
-    table.join(b"p\0a", numbered(1), 1, 0, BEGAN)
-    table.join(b"p\0a", numbered(2), 1, 0, BEGAN)
-    table.join(b"p\0b", numbered(3), 1, 0, BEGAN)
+    table.join(b"p\0a", dialog_id(1), 1, 0, STARTED_AT)
+    table.join(b"p\0a", dialog_id(2), 1, 0, STARTED_AT)
+    table.join(b"p\0b", dialog_id(3), 1, 0, STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 2, b"p\0b": 1}
     assert (counts.changed_counts(), counts.used_profile_group_count) == ({}, 3)
-    table.remove_member(b"p\0a", numbered(1), BEGAN)
-    table.remove_member(b"p\0b", numbered(3), BEGAN)
+    table.remove_member(b"p\0a", dialog_id(1), STARTED_AT)
+    table.remove_member(b"p\0b", dialog_id(3), STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 1, b"p\0b": 0}
     assert counts.used_profile_group_count == 2
     place = table.hash_profile_key(b"p\0a") & 255
     alike = next(
         key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == place
     )
-    table.remove_member(b"p\0a", numbered(2), BEGAN)
-    table.join(alike, numbered(2), 1, 0, BEGAN)
+    table.remove_member(b"p\0a", dialog_id(2), STARTED_AT)
+    table.join(alike, dialog_id(2), 1, 0, STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 0, alike: 1}, (
         "the same count, but for another group"
     )
@@ -365,7 +365,7 @@ def test_changes_in_first_and_last_group_slot_are_reported():
     table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
     by_place = {table.hash_profile_key(key) % table.profile_entry_capacity: key for key in keys}
     for place in (0, table.profile_entry_capacity - 1):
-        assert table.join(by_place[place], numbered(place), 1, 0, BEGAN)
+        assert table.join(by_place[place], dialog_id(place), 1, 0, STARTED_AT)
     assert ProfileCountTracker(table).changed_counts() == {
         by_place[0]: 1,
         by_place[table.profile_entry_capacity - 1]: 1,
@@ -382,9 +382,9 @@ def test_reported_changes_match_a_model_under_random_operations():
         key = b"p\0%d" % rng.randrange(60)
         inside = members.setdefault(key, set())
         if inside and rng.random() < 0.55:
-            assert table.remove_member(key, numbered(inside.pop()), BEGAN)
+            assert table.remove_member(key, dialog_id(inside.pop()), STARTED_AT)
         elif sum(map(len, members.values())) < 400:
-            assert table.join(key, numbered(number), 1, 0, BEGAN)
+            assert table.join(key, dialog_id(number), 1, 0, STARTED_AT)
             inside.add(number)
         if rng.random() < 0.1:
             known.update(counts.changed_counts())

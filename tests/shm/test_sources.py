@@ -31,13 +31,13 @@ def colliding(sources: FloodSourceTable, count: int) -> list[int]:
     """Return `count` sources that hash to one set and so evict each other when it is full."""
     groups: dict[int, list[int]] = {}
     for number in range(1 << 32, (1 << 32) + 100_000):
-        groups.setdefault(place(sources, number), []).append(number)
-        if len(groups[place(sources, number)]) == count:
-            return groups[place(sources, number)]
+        groups.setdefault(bucket_of(sources, number), []).append(number)
+        if len(groups[bucket_of(sources, number)]) == count:
+            return groups[bucket_of(sources, number)]
     raise AssertionError("no collisions")
 
 
-def place(sources: FloodSourceTable, source: int) -> int:
+def bucket_of(sources: FloodSourceTable, source: int) -> int:
     mixed = ((source ^ sources.seed) * 0x9E3779B97F4A7C15) & (2**64 - 1)
     return (mixed >> 32) & (sources.bucket_count - 1)
 

@@ -36,7 +36,7 @@ class TableModel(RuleBasedStateMachine):
         shutil.rmtree(self.directory)
 
     @rule(target=stamps, key=KEYS)
-    def look(self, key: bytes) -> tuple[bytes, int]:
+    def read(self, key: bytes) -> tuple[bytes, int]:
         payload, stamp = self.table.read_with_commit_stamp(key)
         assert payload == (self.model[key][0] if key in self.model else None)
         self.current[key] = stamp
@@ -65,7 +65,7 @@ class TableModel(RuleBasedStateMachine):
             self.model.pop(key, None)
 
     @rule(key=KEYS, payload=PAYLOADS, store=st.integers(1, 40))
-    def die_writing(self, key: bytes, payload: bytes, store: int) -> None:
+    def crash_while_writing(self, key: bytes, payload: bytes, store: int) -> None:
         stamp = self.table.read_with_commit_stamp(key)[1]
         if stamp == 0 and len(self.model) == CAPACITY:
             return
@@ -100,7 +100,7 @@ class TableModel(RuleBasedStateMachine):
         )
 
     @invariant()
-    def same(self) -> None:
+    def matches_model(self) -> None:
         rows, cursor = self.table.scan(0, 1000)
         assert cursor == 0
         assert sorted(rows) == sorted((key, value[0]) for key, value in self.model.items())

@@ -53,7 +53,7 @@ class Node:
         self.table.begin_dialog_id_epoch(number)
         self.table.set_opensips_hash_size(4_096)
         self.replicated: dict[bytes, bytes] = {}
-        self.form = DialogCodec()
+        self.codec = DialogCodec()
         for user, at in (("alice", ALICE), ("bob", BOB)):
             assert (
                 self.world.deliver(ScriptedPhone(user, at).register(), at)[0].message.status == 200
@@ -69,7 +69,7 @@ class Node:
         """Merge dialog records replicated from the other node."""
         for key, theirs in news:
             ours, stamp = self.table.read_with_commit_stamp(key)
-            body = merge_peer_record(self.form, ours, theirs, (self.world.node, 0, 0, 0))
+            body = merge_peer_record(self.codec, ours, theirs, (self.world.node, 0, 0, 0))
             if body is not None:
                 due, units = (
                     get_u32(body, NEXT_CHECK_TIME_OFFSET),
@@ -82,37 +82,37 @@ class AnycastCalls:
     """Simulates short calls in which each datagram goes to a random node."""
 
     def __init__(
-        self, directory: Path, seed: int, lag_s: float, repeats: int = 0, rings_s: float = 0.0
+        self, directory: Path, seed: int, lag_s: float, retransmissions: int = 0, rings_s: float = 0.0
     ) -> None:
-        self.repeats = repeats  # retransmissions of each INVITE
+        self.retransmissions = retransmissions  # retransmissions of each INVITE
         # if set, all responses follow Via to the node whose INVITE came first
         self.rings_s = rings_s
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.lag_s = lag_s
         self.nodes = [Node(directory / str(number), number) for number in (1, 2)]
         self.now = self.nodes[0].world.now
-        self.plan: list[tuple[float, int, Callable[[], None]]] = []
+        self.event_queue: list[tuple[float, int, Callable[[], None]]] = []
         self.order = count()
         self.phones: dict[tuple[str, Any], ScriptedPhone] = {}
         self.talking: set[str] = set()
         self.answers: dict[str, tuple[bytes, bytes]] = {}
-        self.first: dict[str, Node] = {}  # the node whose INVITE each phone got first
+        self.first_node_by_phone: dict[str, Node] = {}  # the node whose INVITE each phone got first
 
-    def later(self, seconds: float, step: Callable[[], None]) -> None:
-        heappush(self.plan, (self.now + seconds, next(self.order), step))
+    def call_later(self, seconds: float, step: Callable[[], None]) -> None:
+        heappush(self.event_queue, (self.now + seconds, next(self.order), step))
 
     def call(self, name: str) -> None:
         caller = self.phones[name, ALICE] = ScriptedPhone(name, ALICE, "alice")
         self.phones[name, BOB] = ScriptedPhone(f"{name}.callee", BOB, "bob")
         invite = caller.request("INVITE", "sip:bob@example.com")
-        self.send(caller, invite, *[invite] * self.repeats)
+        self.send(caller, invite, *[invite] * self.retransmissions)
 
     def send(self, phone: ScriptedPhone, *datagrams: bytes) -> None:
         for data in datagrams:
-            self.send_to(self.chance.choice(self.nodes), phone, data)
+            self.send_to(self.rng.choice(self.nodes), phone, data)
 
     def send_to(self, node: Node, phone: ScriptedPhone, data: bytes) -> None:
-        self.later(self.chance.uniform(0, HOP_S), partial(self.arrive, node, phone, data))
+        self.call_later(self.rng.uniform(0, HOP_S), partial(self.arrive, node, phone, data))
 
     def arrive(self, node: Node, phone: ScriptedPhone, data: bytes) -> None:
         self.deliver(node, node.world.deliver(data, phone.at))
@@ -121,7 +121,7 @@ class AnycastCalls:
         for datagram in sent:
             phone = self.phones[datagram.message.call_id.decode().partition("-")[0], datagram.to]
             heard = partial(self.on_phone_message, phone, parse(datagram.data), node)
-            self.later(self.chance.uniform(0, HOP_S), heard)
+            self.call_later(self.rng.uniform(0, HOP_S), heard)
 
     def on_phone_message(self, phone: ScriptedPhone, message: Message, node: Node) -> None:
         """Handle a message at a phone: the callee answers at once, then the caller hangs up."""
@@ -130,11 +130,11 @@ class AnycastCalls:
             if phone.name not in self.answers:  # a retransmission gets the same responses
                 self.answers[phone.name] = phone.reply(180, "INVITE"), phone.reply(200, "INVITE")
                 if self.rings_s:
-                    self.first[phone.name] = node
+                    self.first_node_by_phone[phone.name] = node
                     answer = partial(self.send_to, node, phone, self.answers[phone.name][1])
-                    self.later(self.rings_s, answer)
+                    self.call_later(self.rings_s, answer)
             if self.rings_s:
-                self.send_to(self.first[phone.name], phone, self.answers[phone.name][0])
+                self.send_to(self.first_node_by_phone[phone.name], phone, self.answers[phone.name][0])
             else:
                 self.send(phone, *self.answers[phone.name])
         elif message.is_request and message.method == "BYE":
@@ -148,24 +148,24 @@ class AnycastCalls:
 
     def replicate(self, node: Node, other: Node) -> None:
         """Replicate a node's changes to the other node in order after the lag, periodically."""
-        self.later(self.lag_s, partial(other.merge_records, node.changed_records()))
-        self.later(0.01, partial(self.replicate, node, other))
+        self.call_later(self.lag_s, partial(other.merge_records, node.changed_records()))
+        self.call_later(0.01, partial(self.replicate, node, other))
 
     def pay(self) -> None:
         for node in self.nodes:
             node.store.retry_failed_commits(node.world.now)
-        self.later(0.25, self.pay)
+        self.call_later(0.25, self.pay)
 
     def run(self) -> None:
         """Start all calls within one second and simulate until they have settled."""
         for number in range(CALLS):
-            self.later(self.chance.random(), partial(self.call, f"call{number}"))
+            self.call_later(self.rng.random(), partial(self.call, f"call{number}"))
         self.replicate(*self.nodes)
         self.replicate(*reversed(self.nodes))
         self.pay()
         end = self.now + SETTLED_S
-        while self.plan[0][0] < end:
-            self.now, _, step = heappop(self.plan)
+        while self.event_queue[0][0] < end:
+            self.now, _, step = heappop(self.event_queue)
             for node in self.nodes:
                 self.deliver(node, node.world.wait(self.now - node.world.now))
             step()
@@ -181,7 +181,7 @@ def test_every_call_ends_on_both_nodes(tmp_path, lag_s):
 
 
 def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
-    calls = AnycastCalls(tmp_path, 47, 0.3, repeats=2)
+    calls = AnycastCalls(tmp_path, 47, 0.3, retransmissions=2)
     calls.run()
     for node in calls.nodes:
         dialog_records = [decode(*row) for row in node.table.scan(0, 500)[0]]
@@ -191,7 +191,7 @@ def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
 
 
 def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
-    calls = AnycastCalls(tmp_path, 47, 0.3, repeats=2, rings_s=40.0)
+    calls = AnycastCalls(tmp_path, 47, 0.3, retransmissions=2, rings_s=40.0)
     calls.run()
     callers = [phone for (_, at), phone in calls.phones.items() if at == ALICE]
     heard = [
@@ -255,7 +255,7 @@ class TwoPhones:
         self.bob.received.append(called[BOB])
         self.desk.received.append(called[DESK])
 
-    def answer(self, node: Node, phone: ScriptedPhone, *statuses: int) -> set[int]:
+    def respond(self, node: Node, phone: ScriptedPhone, *statuses: int) -> set[int]:
         """Send responses to a node, replicate, and return the caller's final statuses."""
         sent = [datagram for status in statuses for datagram in self.reply(node, phone, status)]
         other = self.two if node is self.one else self.one
@@ -278,27 +278,27 @@ def final_statuses(sent: list[Sent]) -> set[int]:
 def test_branch_keeps_ringing_when_other_node_gets_rejection(tmp_path, refusal, rings_first):
     call = TwoPhones(tmp_path)
     if rings_first:
-        call.answer(call.two, call.bob, 180)
-    call.answer(call.one, call.desk, *refusal)
+        call.respond(call.two, call.bob, 180)
+    call.respond(call.one, call.desk, *refusal)
     if not rings_first:
-        call.answer(call.two, call.bob, 180)
+        call.respond(call.two, call.bob, 180)
     assert [final_statuses(node.world.wait(60)) for node in (call.one, call.two)] == [set(), set()]
-    assert call.answer(call.two, call.bob, 200) == {200}
+    assert call.respond(call.two, call.bob, 200) == {200}
 
 
 def test_branch_keeps_ringing_when_other_declines_late(tmp_path):
     call = TwoPhones(tmp_path)
-    call.answer(call.two, call.bob, 180)
-    call.answer(call.one, call.desk, 180)
+    call.respond(call.two, call.bob, 180)
+    call.respond(call.one, call.desk, 180)
     assert [final_statuses(node.world.wait(40)) for node in (call.one, call.two)] == [set(), set()]
-    assert call.answer(call.one, call.desk, 486) == set()
+    assert call.respond(call.one, call.desk, 486) == set()
     assert [final_statuses(node.world.wait(40)) for node in (call.one, call.two)] == [set(), set()]
-    assert call.answer(call.two, call.bob, 486) == {486}
+    assert call.respond(call.two, call.bob, 486) == {486}
 
 
 def test_rejected_call_gets_no_408_from_either_node(tmp_path):
     call = TwoPhones(tmp_path)
-    assert call.answer(call.one, call.desk, 603) == set()
+    assert call.respond(call.one, call.desk, 603) == set()
     key, _ = call.two.table.scan(0, 500)[0][0]
     assert call.two.world.worker.dialog_tracker.get_dialog(key).on_failure(603)
     assert final_statuses(call.two.world.wait(60)) == set()
@@ -306,8 +306,8 @@ def test_rejected_call_gets_no_408_from_either_node(tmp_path):
 
 def test_node_that_gets_603_forwards_it_to_caller(tmp_path):
     call = TwoPhones(tmp_path)
-    call.answer(call.two, call.bob, 180)
-    call.answer(call.one, call.desk, 603)
+    call.respond(call.two, call.bob, 180)
+    call.respond(call.one, call.desk, 603)
     assert final_statuses(call.one.world.wait(60)) == {603}
 
 

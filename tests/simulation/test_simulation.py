@@ -14,10 +14,10 @@ from tests.simulation.mutations import MUTATIONS, safeguard_disabled
 from tests.simulation.simulation import Outcome, run, shrink
 
 ROOT = Path(__file__).resolve().parents[2]
-BLOCK = 30
+SEEDS_PER_TEST = 30
 SEEDS = 210
 # Number of seeds within which each disabled safeguard must cause a failure.
-ENOUGH_SEEDS = 120
+MAX_SEEDS_TO_DETECT = 120
 TRACE = "from tests.simulation.simulation import run; print(run(7).trace_checksum)"
 
 
@@ -27,9 +27,9 @@ def outcomes() -> list[Outcome]:
     return []
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
+@pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
 def test_invariants_hold_under_faults(first, outcomes):
-    for seed in range(first, first + BLOCK):
+    for seed in range(first, first + SEEDS_PER_TEST):
         outcome = run(seed)
         outcomes.append(outcome)
         assert not outcome.failure, (
@@ -84,14 +84,14 @@ def test_same_seed_gives_same_trace():
 @pytest.mark.parametrize("safeguard", sorted(MUTATIONS))
 def test_disabling_a_safeguard_is_detected(safeguard):
     with safeguard_disabled(safeguard):
-        failing = next((seed for seed in range(ENOUGH_SEEDS) if run(seed).failure), None)
-    assert failing is not None, f"{ENOUGH_SEEDS} seeds pass without {safeguard}"
+        failing = next((seed for seed in range(MAX_SEEDS_TO_DETECT) if run(seed).failure), None)
+    assert failing is not None, f"{MAX_SEEDS_TO_DETECT} seeds pass without {safeguard}"
     assert not run(failing).failure, "the seed passes with the safeguard enabled"
 
 
 def test_failing_run_is_shrunk():
     with safeguard_disabled("sequence"):
-        large = next(outcome for outcome in map(run, range(ENOUGH_SEEDS)) if outcome.failure)
+        large = next(outcome for outcome in map(run, range(MAX_SEEDS_TO_DETECT)) if outcome.failure)
         small = shrink(large)
     assert small.failure
     assert len(small.faults) <= len(large.faults)

@@ -10,9 +10,9 @@ from tests.simulation.simulation import Simulation
 from tests.support.cluster.simulated_store import LOCATION
 
 SHAPE = Shape(nodes=10, second_ms=SHORT_SECOND_MS, fault_phase_ms=4_000, min_faults=1, max_faults=1)
-SLOW = 10
+SLOW_NODE = 10
 SLOW_FROM = 400  # by then all are synced
-TURN = 5.0  # the slow node processes frames every 0.75 s of a full-length run
+SLOWNESS = 5.0  # the slow node processes frames every 0.75 s of a full-length run
 REPLICATION_MS = 20  # simulated time for a few hops between the other nodes
 PHONE = b"new@example.com"
 
@@ -21,7 +21,7 @@ class TenNodes(Simulation):
     """A ten-node simulation in which a phone registers while one node is still slow."""
 
     def __init__(self, seed: int) -> None:
-        slow = Fault("slow", SLOW_FROM, SHAPE.ms(SHAPE.fault_phase_ms), SLOW, 1, TURN)
+        slow = Fault("slow", SLOW_FROM, SHAPE.ms(SHAPE.fault_phase_ms), SLOW_NODE, 1, SLOWNESS)
         super().__init__(seed, fixed_scenario=(SHAPE, [slow]))
         self.nodes_with_binding: set[int] = set()
 
@@ -43,4 +43,4 @@ def test_slow_node_does_not_delay_replication_to_others(seed):
     assert not outcome.failure
     assert outcome.injected["slow"] == 1
     assert simulation.nodes_with_binding >= {*range(1, 10)}
-    assert simulation.nodes[SLOW].store.read_record(LOCATION, PHONE)
+    assert simulation.nodes[SLOW_NODE].store.read_record(LOCATION, PHONE)

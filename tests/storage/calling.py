@@ -44,7 +44,7 @@ class Call:
         names = (f"<sip:alice@example.com>;tag=c{number}", "<sip:bob@example.com>")
         uri, contact = f"sip:bob@{callee.address}", f"Contact: {caller.contact}\r\n"
         invite = build_request(caller, "INVITE", uri, self.call_id, caller.cseq, *names, contact)
-        self.said = establish_call(*self.sides, invite)
+        self.messages = establish_call(*self.sides, invite)
 
     def hang_up(self, side: Phone) -> None:
-        hang_up(side, *self.sides, self.said)
+        hang_up(side, *self.sides, self.messages)

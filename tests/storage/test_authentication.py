@@ -25,10 +25,10 @@ from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 MakeNode = Callable[..., StorageNode]
-Line = Callable[[StorageNode, str], PasswordGuesser]
+GuesserFactory = Callable[[StorageNode, str], PasswordGuesser]
 DOMAIN = "example.com"
 PASSWORD = "correct-horse"
-TRUNK = """
+TRUNK_POLICY = """
 from proxy.api.request import Request
 
 
@@ -40,19 +40,19 @@ async def on_request(request: Request) -> None:
 """
 
 
-TRUNKING = """[routing]
+TRUNK_SETTINGS = """[routing]
 script = "{}/trunk.py"
 [auth]
 negative_ttl = 3600
 """
 
 
-def authenticating(url: str, more: str = "") -> tuple[str, str]:
+def auth_settings(url: str, more: str = "") -> tuple[str, str]:
     return f'urls = ["{url}"]', f'[auth]\nenabled = true\nalgorithms = ["MD5"]\n{more}'
 
 
 @pytest.fixture
-def line() -> Iterator[Line]:
+def line() -> Iterator[GuesserFactory]:
     with ExitStack() as stack:
 
         def make(node: StorageNode, user: str) -> PasswordGuesser:
@@ -76,23 +76,23 @@ def ha1(user: str, password: str = PASSWORD) -> str:
 
 
 def test_collation_equal_or_injected_usernames_are_rejected(
-    url: str, make_node: MakeNode, line: Line
+    url: str, make_node: MakeNode, line: GuesserFactory
 ) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     add_user(url, "J\N{LATIN SMALL LETTER U WITH DIAERESIS}rg", DOMAIN, DOMAIN, PASSWORD)
     add_user(url, "\N{MUSHROOM}", DOMAIN, DOMAIN, PASSWORD)
-    node = make_node(*authenticating(url)).start()
+    node = make_node(*auth_settings(url)).start()
     assert line(node, "alice").guess(PASSWORD, 0) == 200
     for other in ("ALICE", "Alice", "\N{LATIN SMALL LETTER A WITH ACUTE}lice", "alic\N{MUSHROOM}"):
         assert line(node, other).guess(PASSWORD, 0) == 401
     for hostile in ("alice' OR '1'='1", "alice'; DROP TABLE subscriber; --", "a%' -- ", "alice "):
-        assert refused(line(node, "alice"), hostile) == 401
-    assert refused(line(node, "alice"), "alice\\' OR 1=1 -- ") == 400
+        assert status_under_username(line(node, "alice"), hostile) == 401
+    assert status_under_username(line(node, "alice"), "alice\\' OR 1=1 -- ") == 400
     assert line(node, "alice").guess(PASSWORD, 0) == 200
     assert node.read_statistic("sipherd:internal_errors") == 0
 
 
-def refused(guesser: PasswordGuesser, username: str) -> int:
+def status_under_username(guesser: PasswordGuesser, username: str) -> int:
     """Send Alice's digest response under another username and return the status."""
     guesser.send_credentials()
     guesser.guess(PASSWORD, 0)
@@ -105,7 +105,7 @@ def refused(guesser: PasswordGuesser, username: str) -> int:
 
 
 def test_malformed_ha1_columns_authenticate_no_one(
-    url: str, engine: Engine, make_node: MakeNode, line: Line
+    url: str, engine: Engine, make_node: MakeNode, line: GuesserFactory
 ) -> None:
     """The HA1 is empty, truncated, zeros or not a hash; only padding and case are tolerated."""
     right = ha1("padded")
@@ -113,7 +113,7 @@ def test_malformed_ha1_columns_authenticate_no_one(
     rows |= {"upper": ha1("upper").upper(), "words": "no hash at all", "plain": PASSWORD}
     for user, column in rows.items():
         insert(engine, "subscriber", username=user, domain=DOMAIN, password="", ha1=column)
-    node = make_node(*authenticating(url)).start()
+    node = make_node(*auth_settings(url)).start()
     let_in = [user for user in rows if line(node, user).guess(PASSWORD, 0) == 200]
     assert let_in == ["padded", "upper"], "whitespace around a hash, and its case, are ignored"
     for user in rows:
@@ -122,7 +122,7 @@ def test_malformed_ha1_columns_authenticate_no_one(
 
 
 def test_nullable_latin1_subscriber_table_is_handled(
-    tmp_path: Path, mariadb: MariaDb, make_node: MakeNode, line: Line
+    tmp_path: Path, mariadb: MariaDb, make_node: MakeNode, line: GuesserFactory
 ) -> None:
     """A custom latin1 table with plaintext passwords and NULLs where OpenSIPS allows none."""
     url = mariadb.url("odd")
@@ -135,7 +135,7 @@ def test_nullable_latin1_subscriber_table_is_handled(
         f" ('empty', '{DOMAIN}', '', NULL)",
         "odd",
     )
-    node = make_node(*authenticating(url, "calculate_ha1 = true\n")).start()
+    node = make_node(*auth_settings(url, "calculate_ha1 = true\n")).start()
     assert line(node, "long").guess("x" * 25, 0) == 200
     for user, password in (("nulls", ""), ("nulls", "None"), ("empty", ""), ("long", "x" * 26)):
         assert line(node, user).guess(password, 0) == 401
@@ -150,14 +150,14 @@ def test_nullable_latin1_subscriber_table_is_handled(
 
 
 def test_cached_users_authenticate_during_mariadb_outage(
-    mariadb: MariaDb, make_node: MakeNode, line: Line
+    mariadb: MariaDb, make_node: MakeNode, line: GuesserFactory
 ) -> None:
     url = mariadb.url("users")
     create_tables(url)
     for user in ("alice", "bob"):
         add_user(url, user, DOMAIN, DOMAIN, PASSWORD)
     cache = "cache_ttl = 1\nstale_seconds = 600\nnegative_ttl = 1\n"
-    node = make_node(*authenticating(url, cache)).start()
+    node = make_node(*auth_settings(url, cache)).start()
     known = line(node, "alice")
     assert known.guess(PASSWORD, 0) == 200
     for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -190,10 +190,10 @@ def test_cached_users_authenticate_during_mariadb_outage(
 
 @only_on("mariadb")
 def test_replay_is_rejected_after_restart_and_crash(
-    url: str, make_node: MakeNode, line: Line
+    url: str, make_node: MakeNode, line: GuesserFactory
 ) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
-    node = make_node(*authenticating(url)).start()
+    node = make_node(*auth_settings(url)).start()
     alice = line(node, "alice")
     assert alice.guess(PASSWORD, 0) == 200
     captured = alice.last_authorization
@@ -211,11 +211,11 @@ def test_replay_is_rejected_after_restart_and_crash(
 
 @only_on("sqlite")
 def test_nonce_is_valid_on_server_with_same_secret(
-    url: str, make_node: MakeNode, line: Line
+    url: str, make_node: MakeNode, line: GuesserFactory
 ) -> None:
     """Each server tracks nonce counts itself, so it detects only its own replays."""
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
-    nodes = [make_node(*authenticating(url)) for _ in range(3)]
+    nodes = [make_node(*auth_settings(url)) for _ in range(3)]
     for node, secret in zip(nodes, ("s" * 40, "s" * 40, "t" * 40), strict=True):
         written = node.config_path.read_text()
         node.config_path.write_text(written.replace("[node]", f'[node]\nsecret = "{secret}"', 1))
@@ -248,8 +248,8 @@ def test_nonce_is_valid_on_server_with_same_secret(
 
 @pytest.fixture
 def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> StorageNode:
-    (tmp_path / "trunk.py").write_text(TRUNK)
-    return make_node(f'urls = ["{url}"]', TRUNKING.format(tmp_path)).start()
+    (tmp_path / "trunk.py").write_text(TRUNK_POLICY)
+    return make_node(f'urls = ["{url}"]', TRUNK_SETTINGS.format(tmp_path)).start()
 
 
 def options_status_line(phone: Phone) -> str:
@@ -303,9 +303,9 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
 
 
 @only_on("postgresql")
-def test_password_guesser_is_banned(url: str, make_node: MakeNode, line: Line) -> None:
+def test_password_guesser_is_banned(url: str, make_node: MakeNode, line: GuesserFactory) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
-    storage, auth = authenticating(url)
+    storage, auth = auth_settings(url)
     node = make_node(storage, f"{auth}[flood]\nwrong_passwords = 20\n").start()
     intruder = line(node, "alice")
     assert [intruder.guess(f"guess-{number}", number) for number in range(20)] == [401] * 20
@@ -316,7 +316,7 @@ def test_password_guesser_is_banned(url: str, make_node: MakeNode, line: Line) -
     assert intruder.guess(PASSWORD, 0) == 200
 
 
-FINDING = """
+FIND_PASSWORD_POLICY = """
 async def find_password(server, name, realm):
     kept = server.table("passwords").get(name)
     if kept is not None:
@@ -335,14 +335,14 @@ async def on_request(request):
 
 @only_on("sqlite")
 def test_policy_find_password_is_used_for_authentication(
-    url: str, engine: Engine, make_node: MakeNode, line: Line
+    url: str, engine: Engine, make_node: MakeNode, line: GuesserFactory
 ) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE sipusers (name VARCHAR(20), secret VARCHAR(20))"))
     insert(engine, "sipusers", name="alice", secret=PASSWORD)
-    storage, auth = authenticating(url)
+    storage, auth = auth_settings(url)
     node = make_node(storage, f'{auth}[tables.passwords]\n[routing]\nscript = "policy.py"\n')
-    (node.directory / "policy.py").write_text(FINDING)
+    (node.directory / "policy.py").write_text(FIND_PASSWORD_POLICY)
     node.start()
     assert line(node, "alice").guess(PASSWORD, 0) == 200
     assert line(node, "alice").guess("guess", 0) == 401

@@ -31,7 +31,7 @@ def start(make_node: MakeNode, directory: Path, url: str):
     return node.start()
 
 
-def miss(caller: Phone, callee: Phone) -> None:
+def make_missed_call(caller: Phone, callee: Phone) -> None:
     invite = caller.invite(f"sip:bob@{callee.address}")
     caller.send(invite)
     callee.respond(callee.expect(method="INVITE"), 486, "Busy Here")
@@ -58,7 +58,7 @@ def test_ended_calls_are_in_the_tables(
     caller, callee = sides(node)
     call = Call(caller, callee, 1)
     call.hang_up(caller)
-    miss(caller, callee)
+    make_missed_call(caller, callee)
     wait_for(
         lambda: len(rows("SELECT id FROM acc")) + len(rows("SELECT id FROM missed_calls")) == 2
     )

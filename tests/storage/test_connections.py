@@ -28,10 +28,10 @@ from workers.storage.setup import check_database, create_tables
 from workers.storage.subscribers import add_user
 from workers.testing.fake_worker import RecordingLog
 
-THROUGH = 'mode = "single-instance-sql-write-through"'
-ONE = text("SELECT 1")
+WRITE_THROUGH = 'mode = "single-instance-sql-write-through"'
+SELECT_ONE = text("SELECT 1")
 COLUMNS = "information_schema.COLUMNS"
-SLOW = f"SELECT count(*) FROM {COLUMNS} a, {COLUMNS} b, {COLUMNS} c"
+SLOW_QUERY = f"SELECT count(*) FROM {COLUMNS} a, {COLUMNS} b, {COLUMNS} c"
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def make_database(address: str, log: RecordingLog) -> Iterator[Callable[..., Dat
 def test_query_succeeds_after_connection_was_closed(make_database, proxy, log, reading):
     database = make_database(reading)
     for _ in range(3):
-        assert database.fetch_rows(ONE) == [(1,)]
+        assert database.fetch_rows(SELECT_ONE) == [(1,)]
         assert proxy.drop_connections() == 1
     assert log.events == []
 
@@ -90,7 +90,7 @@ def test_heartbeat_is_updated_for_each_statement(address, log):
     """Otherwise the supervisor would mistake many slow statements for a hang."""
     signs: list[None] = []
     database = Database(address, cast(Log, log), heartbeat=lambda: signs.append(None))
-    database.run_in_transaction(lambda connection: [connection.execute(ONE) for _ in range(3)])
+    database.run_in_transaction(lambda connection: [connection.execute(SELECT_ONE) for _ in range(3)])
     assert len(signs) >= 4
     database.close()
 
@@ -100,7 +100,7 @@ def test_temporary_errors_are_retried(make_database, proxy, log, code):
     """MySQL Cluster uses these codes for a transaction conflict and for a failed node."""
     database = make_database()
     proxy.injected_errors = [InjectedSqlError("^SELECT 1$", code, max_injections=2)]
-    assert database.fetch_rows(ONE) == [(1,)]
+    assert database.fetch_rows(SELECT_ONE) == [(1,)]
     assert database.conflict_retry_count == 2
     assert log.events == []
 
@@ -134,12 +134,12 @@ def test_slow_policy_query_is_not_retried_or_treated_as_outage(make_database, pr
 
     def slow(connection: Connection) -> None:
         database.set_query_limits(connection, 0.1, 10)
-        connection.execute(text(SLOW))
+        connection.execute(text(SLOW_QUERY))
 
     with pytest.raises(StatementTimeout):
         database.run_in_transaction(slow, read_only=True)
-    assert sum(recent_statement == SLOW for recent_statement in proxy.recent_statements) == 1
-    assert database.fetch_rows(ONE) == [(1,)]
+    assert sum(recent_statement == SLOW_QUERY for recent_statement in proxy.recent_statements) == 1
+    assert database.fetch_rows(SELECT_ONE) == [(1,)]
     assert log.events == []
 
 
@@ -237,7 +237,7 @@ def pgbouncer(postgresql: PostgreSql, tmp_path: Path) -> Iterator[str]:
 
 
 def test_write_through_works_behind_pgbouncer(pgbouncer, postgresql, make_node, make_phone):
-    node = make_node(f'urls = ["{pgbouncer}"]\n{THROUGH}').start()
+    node = make_node(f'urls = ["{pgbouncer}"]\n{WRITE_THROUGH}').start()
     phones = [make_phone(node) for _ in range(3)]
     wait_for(lambda: phones[0].try_register("first") == 200)
     for cseq in range(1, 12):  # past the driver's threshold for preparing a statement

@@ -16,8 +16,8 @@ from tests.support.storage.confirmed_users import confirmed_users
 from workers.storage.database import make_engine
 from workers.storage.setup import create_tables
 
-THROUGH = 'mode = "single-instance-sql-write-through"'
-BACK = 'mode = "single-instance-sql-write-back"'
+WRITE_THROUGH = 'mode = "single-instance-sql-write-through"'
+WRITE_BACK = 'mode = "single-instance-sql-write-back"'
 KILL_COUNT = 5  # loadtests/reliability/durability.py does 100
 
 
@@ -32,7 +32,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
 ):
     url = sql_server.url("kills")
     create_tables(url)
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 1.0').start()
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}\nwait_seconds = 1.0').start()
     chance = random.Random(7)
     promised: set[str] = set()
     for death in range(KILL_COUNT):
@@ -60,7 +60,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
 def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
     url = sql_server.url("silent")
     create_tables(url)
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 0.3').start()
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}\nwait_seconds = 0.3').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     sql_server.signal(signal.SIGSTOP)
@@ -84,7 +84,7 @@ def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node
     create_tables(url)
     mariadb.sql(f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'")
     try:
-        node = make_node(f'urls = ["{url}"]\n{BACK}\ninterval_seconds = 0.1').start()
+        node = make_node(f'urls = ["{url}"]\n{WRITE_BACK}\ninterval_seconds = 0.1').start()
         phone = make_phone(node)
         wait_for(lambda: phone.try_register("alice") == 200)
         state = node.ctl("db_status")["databases"][0]
@@ -110,7 +110,7 @@ def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
         "SET max_heap_table_size = 16384; ALTER TABLE location ENGINE = MEMORY, MAX_ROWS = 2",
         "full",
     )
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: node.ctl("db_status")["loaded"])
     statuses = [phone.try_register("u0")]
@@ -128,7 +128,7 @@ def test_failover_and_fail_back(mariadb, tmp_path, make_node, make_phone):
     first, second = mariadb.url("first"), f"sqlite:///{tmp_path}/second.db"
     create_tables(first)
     create_tables(second)
-    node = make_node(f'urls = ["{first}", "{second}"]\n{THROUGH}').start()
+    node = make_node(f'urls = ["{first}", "{second}"]\n{WRITE_THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     assert (usernames(first), usernames(second)) == ({"alice"}, set())
@@ -148,7 +148,7 @@ def test_parallel_mode_writes_both_databases_and_catches_up(
     first, second = mariadb.url("left"), f"sqlite:///{tmp_path}/right.db"
     create_tables(first)
     create_tables(second)
-    node = make_node(f'urls = ["{first}", "{second}"]\n{THROUGH}\npolicy = "parallel"').start()
+    node = make_node(f'urls = ["{first}", "{second}"]\n{WRITE_THROUGH}\npolicy = "parallel"').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     assert usernames(first) == usernames(second) == {"alice"}
@@ -203,7 +203,7 @@ def test_write_back_outage_does_not_affect_requests(mariadb, make_node, make_pho
     """In write-back mode only the storage process is affected by an outage."""
     url = mariadb.url("outage")
     create_tables(url)
-    node = make_node(f'urls = ["{url}"]\n{BACK}\ninterval_seconds = 0.1').start()
+    node = make_node(f'urls = ["{url}"]\n{WRITE_BACK}\ninterval_seconds = 0.1').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     wait_for(lambda: usernames(url) == {"alice"})

@@ -21,8 +21,8 @@ from tests.support.storage.confirmed_users import confirmed_users
 from workers.control.client import send_command
 from workers.storage.setup import create_tables, upgrade_tables
 
-THROUGH = 'mode = "single-instance-sql-write-through"\nwait_seconds = 0.3'
-PATIENT = THROUGH.replace("0.3", "15")  # for tests whose first response must be a 200
+WRITE_THROUGH = 'mode = "single-instance-sql-write-through"\nwait_seconds = 0.3'
+LONG_WRITE_TIMEOUT = WRITE_THROUGH.replace("0.3", "15")  # for tests whose first response must be a 200
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def sql(engine: Engine) -> Callable[[str], None]:
     ["ALTER TABLE location RENAME TO elsewhere", "ALTER TABLE location DROP COLUMN kv_store"],
 )
 def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_node, make_phone):
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     sql(damage)
@@ -58,7 +58,7 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
 
 
 def test_bindings_are_written_without_dialog_table(url, sql, rows, make_node, make_phone, sides):
-    node = make_node(f'urls = ["{url}"]\n{PATIENT}', SETTINGS.format(mode="realtime", more=""))
+    node = make_node(f'urls = ["{url}"]\n{LONG_WRITE_TIMEOUT}', SETTINGS.format(mode="realtime", more=""))
     (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)
@@ -79,7 +79,7 @@ def test_bindings_are_written_without_dialog_table(url, sql, rows, make_node, ma
 def test_read_only_database_causes_503_until_writable(mariadb, make_node, make_phone):
     url = mariadb.url("readonly")
     create_tables(url)
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     who = f"'{USER}'@'127.0.0.1'"
@@ -93,7 +93,7 @@ def test_read_only_database_causes_503_until_writable(mariadb, make_node, make_p
 def test_locked_sqlite_file_causes_503_until_unlocked(tmp_path, make_node, make_phone):
     url = f"sqlite:///{tmp_path}/locked.db"
     create_tables(url)
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     other = sqlite3.connect(tmp_path / "locked.db", isolation_level=None)
@@ -112,7 +112,7 @@ def usernames(path: Path) -> set[object]:
 
 def test_two_servers_share_one_location_table(url, rows, make_node, make_phone):
     """Neither server replaces or deletes rows that only the other knows."""
-    nodes = [make_node(f'urls = ["{url}"]\n{PATIENT}').start() for _ in range(2)]
+    nodes = [make_node(f'urls = ["{url}"]\n{LONG_WRITE_TIMEOUT}').start() for _ in range(2)]
     phones = [make_phone(node) for node in nodes]
     for number in range(20):
         for name, phone in zip("ab", phones, strict=True):
@@ -145,7 +145,7 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
             database.execute(f"INSERT INTO {table} VALUES ({marks})", mixed)
     database.commit()
     calls_too = SETTINGS.format(mode="realtime", more="")
-    node = make_node(f'urls = ["sqlite:///{path}"]\n{PATIENT}', calls_too)
+    node = make_node(f'urls = ["sqlite:///{path}"]\n{LONG_WRITE_TIMEOUT}', calls_too)
     (node.directory / "policy.py").write_text(POLICY)
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
@@ -159,7 +159,7 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
 
 
 def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_phone, sides):
-    node = make_node(f'urls = ["{url}"]\n{THROUGH}', SETTINGS.format(mode="realtime", more=""))
+    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}', SETTINGS.format(mode="realtime", more=""))
     (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)

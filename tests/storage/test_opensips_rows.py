@@ -26,7 +26,7 @@ from workers.storage.query_handlers import build_domains_query, row_to_fields
 from workers.storage.setup import check_database, create_tables, upgrade_tables
 
 RECORDED = Path(__file__).with_name("opensips-3.6.sql")
-THROUGH = 'mode = "single-instance-sql-write-through"'
+WRITE_THROUGH = 'mode = "single-instance-sql-write-through"'
 POLICY = """
 async def on_request(request):
     if request.came_by_our_route:
@@ -120,7 +120,7 @@ def test_opensips_only_columns_are_preserved(database, make_node, make_phone):
     bob = "username = 'bob'"
     more = "cflags = 'PUSH', flags = 4, kv_store = '{\"color\":7}'"
     database.server.sql(f"UPDATE location SET {more} WHERE {bob}", database.name)
-    node = make_node(f'urls = ["{database.url}"]\n{THROUGH}')
+    node = make_node(f'urls = ["{database.url}"]\n{WRITE_THROUGH}')
     phone = make_phone(node)
     here = f"contact = 'sip:bob@{phone.address}'"
     database.server.sql(f"UPDATE location SET {here} WHERE {bob}", database.name)
@@ -136,7 +136,7 @@ def test_opensips_only_columns_are_preserved(database, make_node, make_phone):
 
 
 def test_domain_case_and_trailing_dot_are_normalised(database, make_node, make_phone):
-    node = make_node(f'urls = ["{database.url}"]\n{THROUGH}')
+    node = make_node(f'urls = ["{database.url}"]\n{WRITE_THROUGH}')
     phone = make_phone(node)
     bob = "username = 'bob'"
     written = f"domain = 'Example.COM.', contact = 'sip:bob@{phone.address}'"
@@ -169,7 +169,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
         "1 users have only a plain-text password: set [auth] calculate_ha1 = true",
     ]
     file.write_text(
-        f"{head}{THROUGH}\nuse_domain = false\n"
+        f"{head}{WRITE_THROUGH}\nuse_domain = false\n"
         '[listen]\nudp = ["127.0.62.1:5060"]\n[registrar]\nshort_expires = "raise"\n'
         "[auth]\ncalculate_ha1 = true\n"
         '[dialog]\nenabled = true\ndb_mode = "realtime"\nprofiles = ["caller"]\nhash_size = 1024\n'
@@ -183,7 +183,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
 def test_use_domain_false_keeps_domain_null(database, make_node, make_phone):
     """With `use_domain` 0, OpenSIPS identifies and hashes users by name only."""
     database.server.sql("UPDATE location SET domain = NULL", database.name)
-    node = make_node(f'urls = ["{database.url}"]\n{THROUGH}\nuse_domain = false').start()
+    node = make_node(f'urls = ["{database.url}"]\n{WRITE_THROUGH}\nuse_domain = false').start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
     phone = make_phone(node)
     assert phone.try_register("dora") == 200
@@ -198,7 +198,7 @@ def test_use_domain_false_keeps_domain_null(database, make_node, make_phone):
 
 def test_row_deleted_while_stopped_stays_deleted(database, make_node, make_phone):
     """After a clean stop the database takes precedence, unless it was replaced meanwhile."""
-    node = make_node(f'urls = ["{database.url}"]\n{THROUGH}').start()
+    node = make_node(f'urls = ["{database.url}"]\n{WRITE_THROUGH}').start()
     phone = make_phone(node)
     for user in ("ann", "ben"):
         assert phone.try_register(user) == 200
@@ -229,35 +229,35 @@ COLUMNS = """
     sip_instance {chars}(255) DEFAULT NULL, kv_store TEXT{kv} DEFAULT NULL,
     attr {chars}(255) DEFAULT NULL
 """
-MYSQLS = {"chars": "CHAR", "time": "DATETIME"}
-WORDS = {
-    "mariadb": MYSQLS
+MYSQL_TYPES = {"chars": "CHAR", "time": "DATETIME"}
+TYPES_BY_DATABASE = {
+    "mariadb": MYSQL_TYPES
     | {"big": "BIGINT(10) UNSIGNED AUTO_INCREMENT", "unsigned": "INT(10) UNSIGNED"}
     | {"int": "INT(11)", "two": "(10,2)", "kv": "(512)"},
-    "sqlite": MYSQLS
+    "sqlite": MYSQL_TYPES
     | {"big": "INTEGER", "unsigned": "INTEGER", "int": "INTEGER", "two": "(10,2)", "kv": "(512)"},
     "postgresql": {"chars": "VARCHAR", "time": "TIMESTAMP WITHOUT TIME ZONE", "big": "BIGSERIAL"}
     | {"unsigned": "INTEGER", "int": "INTEGER", "two": "", "kv": ""},
 }
-FAR = int(time.time()) + 3_000
+FAR_EXPIRY = int(time.time()) + 3_000
 ROWS: list[dict[str, object]] = [
-    {"contact_id": 2**62 + 5, "username": "plain", "domain": "example.com", "expires": FAR}
+    {"contact_id": 2**62 + 5, "username": "plain", "domain": "example.com", "expires": FAR_EXPIRY}
     | {"contact": "sip:plain@192.0.2.1:5060", "q": 0.5, "methods": 5951, "callid": "a@b"}
     | {"socket": "udp:192.0.2.9:5060", "user_agent": "Phone/1", "cseq": 7, "cflags": "NAT"}
     | {"received": "sip:203.0.113.5:1024;transport=udp", "last_modified": "2026-01-02 03:04:05"},
     {"contact_id": 2, "username": "nulls", "domain": None, "contact": "sip:n@192.0.2.1"}
-    | {"expires": FAR},
+    | {"expires": FAR_EXPIRY},
     {"contact_id": 3, "username": "forever", "domain": "example.com", "expires": 0}
     | {"contact": "sip:f@192.0.2.1", "q": -1},
     {"contact_id": 4, "username": "past", "domain": "example.com", "expires": 1_000}
     | {"contact": "sip:p@192.0.2.1"},
-    {"contact_id": 5, "username": "quo'te", "domain": "example.com", "expires": FAR}
+    {"contact_id": 5, "username": "quo'te", "domain": "example.com", "expires": FAR_EXPIRY}
     | {"contact": "sip:q'\"\\;--@192.0.2.1", "user_agent": 'O\'Neil "x"; DROP TABLE location'},
-    {"contact_id": 6, "username": "\N{MUSHROOM}", "domain": "example.com", "expires": FAR}
+    {"contact_id": 6, "username": "\N{MUSHROOM}", "domain": "example.com", "expires": FAR_EXPIRY}
     | {"contact": "sip:m@192.0.2.1", "user_agent": "line\nline\ttab \N{MUSHROOM}"},
-    {"contact_id": 7, "username": "two", "domain": "example.com", "expires": FAR}
+    {"contact_id": 7, "username": "two", "domain": "example.com", "expires": FAR_EXPIRY}
     | {"contact": "sip:a@192.0.2.1", "q": 0.25, "kv_store": '{"_st": "vip"}'},
-    {"contact_id": 8, "username": "two", "domain": "example.com", "expires": FAR}
+    {"contact_id": 8, "username": "two", "domain": "example.com", "expires": FAR_EXPIRY}
     | {"contact": "sip:b@192.0.2.1", "kv_store": "{broken", "sip_instance": '"<urn:uuid:1>"'},
     {"contact_id": 9, "username": "big", "domain": "EXAMPLE.com", "expires": 2**31 - 1}
     | {"contact": "sip:" + "x" * 400 + "@192.0.2.1", "cseq": -5, "flags": -1, "methods": -1},
@@ -276,7 +276,7 @@ def opensips_url(empty_url: str) -> str:
             )
         )
         connection.execute(text("INSERT INTO version VALUES ('location', 1013)"))
-        connection.execute(text(f"CREATE TABLE location ({COLUMNS.format(**WORDS[kind])})"))
+        connection.execute(text(f"CREATE TABLE location ({COLUMNS.format(**TYPES_BY_DATABASE[kind])})"))
         for row in ROWS:
             names = ", ".join(row)
             marks = ", ".join(f":{name}" for name in row)

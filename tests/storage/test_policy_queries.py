@@ -142,7 +142,7 @@ def test_unreachable_database_only_fails_the_query(mariadb, make_node, make_phon
     wait_for(lambda: reason(phone, "gateway.1").startswith("the database"), 30)
 
 
-CHANGING = """
+EXECUTE_POLICY = """
 CHANGES = {
     "insert": "INSERT INTO routes VALUES (:prefix, :gateway, :cost)",
     "update": "UPDATE routes SET gateway = :gateway WHERE cost > :cost AND prefix <> :prefix",
@@ -162,7 +162,7 @@ async def on_request(request):
 def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
     fill(engine)
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
-    (node.directory / "policy.py").write_text(CHANGING)
+    (node.directory / "policy.py").write_text(EXECUTE_POLICY)
     phone = make_phone(node.start())
     assert reason(phone, "insert.a") == "1 True"
     assert rows("SELECT * FROM routes WHERE prefix = 'a'") == [
@@ -175,7 +175,7 @@ def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
     assert node.read_statistic("sipherd:sql_query_failures") == 1
 
 
-TRANSLATING = """
+TRANSLATE_POLICY = """
 async def on_request(request):
     found = request.translate(request.uri.user, plan=7)
     request.reply(200, found.number + b" " + found.attrs if found else b"none")
@@ -184,7 +184,7 @@ async def on_request(request):
 
 def test_translate_uses_dialplan_table(url, engine, make_node, make_phone):
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
-    (node.directory / "policy.py").write_text(TRANSLATING)
+    (node.directory / "policy.py").write_text(TRANSLATE_POLICY)
     phone = make_phone(node.start())
     assert reason(phone, "0301") == "none"
     columns = "dpid, match_op, match_exp, subst_exp, repl_exp, attrs"

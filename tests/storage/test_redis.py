@@ -84,7 +84,7 @@ def database(node: StorageNode, index: int = 0) -> dict[str, object]:
     return dict(node.ctl("db_status")["databases"][index])
 
 
-def know(nodes: list[StorageNode], users: set[str]) -> bool:
+def all_have_binding(nodes: list[StorageNode], users: set[str]) -> bool:
     return all(node.is_registered(user) for node in nodes for user in users)
 
 
@@ -95,7 +95,7 @@ def test_promoted_replica_takes_over(
     nodes = make_nodes(redis_server.database_url(), replica.database_url())
     phones = [make_phone(node) for node in nodes]
     assert [phone.try_register(f"before{at}") for at, phone in enumerate(phones)] == [200, 200]
-    wait_for(lambda: know(nodes, {"before0", "before1"}))
+    wait_for(lambda: all_have_binding(nodes, {"before0", "before1"}))
     wait_for(lambda: set(replica.registered_cseq_by_user()) == {"before0", "before1"})
     if promoted_by == "sentinel":
         request.getfixturevalue("sentinel")
@@ -106,7 +106,7 @@ def test_promoted_replica_takes_over(
         replica.run_admin_command("REPLICAOF", "NO", "ONE")
     wait_for(lambda: all(database(node, 1)["in_use"] for node in nodes), WAIT_TIMEOUT_S)
     assert phones[1].try_register("after") == 200
-    wait_for(lambda: know(nodes, {"before0", "before1", "after"}))
+    wait_for(lambda: all_have_binding(nodes, {"before0", "before1", "after"}))
     assert set(replica.registered_cseq_by_user()) == {"before0", "before1", "after"}
     if promoted_by == "operator":  # the operator has also restarted the old primary by mistake
         redis_server.start()

@@ -29,7 +29,7 @@ def sizes(node: StorageNode) -> list[int]:
     return [each["Profile"]["count"] for each in shown]
 
 
-def lose_everything(node: StorageNode) -> None:
+def kill_and_delete_tables(node: StorageNode) -> None:
     """Kill all processes with SIGKILL and delete the table files."""
     node.kill()
     for file in (node.directory / "var").iterdir():
@@ -58,7 +58,7 @@ def test_dialogs_are_restored_from_database(url, rows, make_node, sides):
     )
     assert bytes(row["vars"]).endswith(b"|account#1#17\\#4\\|x|")  # type: ignore[arg-type]
     before = node.ctl("dlg_list_ctx")["Dialogs"]
-    lose_everything(node)
+    kill_and_delete_tables(node)
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
     assert sorted(map(str, node.ctl("dlg_list_ctx")["Dialogs"])) == sorted(map(str, before))
@@ -136,8 +136,8 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
         "profiles": [{"caller": "alice"}, {"all": ""}, {"unknown": "x"}],
     }
     wait_for(lambda: sizes(node) == [1, 1])
-    wait_for(lambda: {1, 4, 5, 6, 7} == {ends_with(row) for row in rows("SELECT * FROM dialog")})
-    stored = {ends_with(row): row for row in rows("SELECT * FROM dialog")}
+    wait_for(lambda: {1, 4, 5, 6, 7} == {from_tag_number(row) for row in rows("SELECT * FROM dialog")})
+    stored = {from_tag_number(row): row for row in rows("SELECT * FROM dialog")}
     assert stored[1]["dlg_id"] == (77 << 32) + 1, (
         "the ID is kept, because the caller's Route contains it"
     )
@@ -150,10 +150,10 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     assert node.ctl("dlg_db_sync") == "OK"
     assert sizes(node) == [2, 2], "the dialogs are loaded before the command returns"
     assert node.ctl("dlg_restore_db") == "OK"
-    assert {ends_with(row) for row in rows("SELECT * FROM dialog")} == {1, 7, 8}
+    assert {from_tag_number(row) for row in rows("SELECT * FROM dialog")} == {1, 7, 8}
 
 
-def ends_with(row: dict[str, object]) -> int:
+def from_tag_number(row: dict[str, object]) -> int:
     """Return the number in a row's From tag."""
     return int(str(row["from_tag"])[1:])
 
@@ -169,7 +169,7 @@ def test_only_clustered_nodes_load_each_others_dialogs(url, rows, make_node, sid
     alone = node.config_path.read_text().replace("[node]\n", "[node]\nid = 2\n")
     together = alone.replace("[node]\n", '[node]\nsecret = "0123456789abcdef0123"\n')
     for settings, found in ((alone, 0), (together + cluster.format(free_port(2), 1), 1)):
-        lose_everything(node)
+        kill_and_delete_tables(node)
         node.config_path.write_text(settings)
         node.start()
         wait_for(lambda: node.ctl("db_status")["loaded"])

@@ -16,8 +16,8 @@ from loadtests.phones.wire import Packet, build_register
 from tests.storage.conftest import Rows, only_on
 from workers.storage.row_writer import REFRESH_UPDATE_PARAMETERS, BulkContactRefresher
 
-THROUGH = "single-instance-sql-write-through"
-BACK = "single-instance-sql-write-back"
+WRITE_THROUGH = "single-instance-sql-write-through"
+WRITE_BACK = "single-instance-sql-write-back"
 
 
 def settings(url: str, mode: str, more: str = "") -> str:
@@ -25,7 +25,7 @@ def settings(url: str, mode: str, more: str = "") -> str:
 
 
 def test_write_through_stores_binding_before_200(url, rows, make_node, make_phone):
-    node = make_node(settings(url, THROUGH)).start()
+    node = make_node(settings(url, WRITE_THROUGH)).start()
     phone = make_phone(node)
     assert phone.try_register("alice") == 200
     (row,) = rows("SELECT * FROM location")
@@ -44,7 +44,7 @@ def test_write_through_stores_binding_before_200(url, rows, make_node, make_phon
     [("sqlite", "stop"), ("mariadb", "stop"), ("postgresql", "stop"), ("mariadb", "kill")],
 )
 def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
-    node = make_node(settings(url, THROUGH)).start()
+    node = make_node(settings(url, WRITE_THROUGH)).start()
     phone = make_phone(node)
     for number in range(20):
         assert phone.try_register(f"u{number}") == 200
@@ -64,7 +64,7 @@ def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
 
 def test_stale_rows_do_not_override_mapped_table(url, rows, make_node, make_phone):
     """After a crash before a delayed write, the mapped table takes precedence over the rows."""
-    node = make_node(settings(url, BACK, "interval_seconds = 3600")).start()
+    node = make_node(settings(url, WRITE_BACK, "interval_seconds = 3600")).start()
     phone = make_phone(node)
     for user in ("gone", "stays"):
         assert phone.try_register(user) == 200
@@ -84,7 +84,7 @@ def test_stale_rows_do_not_override_mapped_table(url, rows, make_node, make_phon
 
 @only_on("postgresql")  # test_damaged_databases.py kills it mid-work on every kind of database
 def test_a_killed_storage_process_is_replaced_and_nothing_is_lost(url, rows, make_node, make_phone):
-    node = make_node(settings(url, THROUGH)).start()
+    node = make_node(settings(url, WRITE_THROUGH)).start()
     phone = make_phone(node)
     answered = 0
     for number in range(60):
@@ -97,7 +97,7 @@ def test_a_killed_storage_process_is_replaced_and_nothing_is_lost(url, rows, mak
 
 @only_on("sqlite")
 def test_removal_survives_storage_process_crash(url, rows, make_node, make_phone):
-    node = make_node(settings(url, BACK, "interval_seconds = 3600")).start()
+    node = make_node(settings(url, WRITE_BACK, "interval_seconds = 3600")).start()
     phone = make_phone(node)
     wait_for(lambda: node.ctl("db_status")["loaded"])
     assert phone.try_register("alice") == 200
@@ -139,12 +139,12 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     wait_for(lambda: rows("SELECT 1 FROM location WHERE username = 'u0'") == [])
 
     def told() -> set[str]:  # either node may be the one that finds the row expired
-        return {event.partition(" ")[0] for node in nodes for event in past(node, "u0")}
+        return {event.partition(" ")[0] for node in nodes for event in history_events(node, "u0")}
 
     wait_for(lambda: told() == {"registered", "registration"})
 
 
-def past(node: StorageNode, user: str) -> list[str]:
+def history_events(node: StorageNode, user: str) -> list[str]:
     return [each["event"] for each in node.ctl("history", user)["events"]]
 
 
@@ -171,7 +171,7 @@ def phone(
     url: str, make_node: Callable[..., StorageNode], make_phone: Callable[..., Phone]
 ) -> Phone:
     """A phone with three users, each registered and refreshed once."""
-    node = make_node(f'urls = ["{url}"]\nmode = "{THROUGH}"').start()
+    node = make_node(f'urls = ["{url}"]\nmode = "{WRITE_THROUGH}"').start()
     made: Phone = make_phone(node)
     for cseq in (1, 2):
         for user in USERS:
@@ -184,7 +184,7 @@ def change(engine: Engine, statement: str) -> None:
         connection.exec_driver_sql(statement)
 
 
-def of_bob(rows: Rows) -> dict[str, object]:
+def bobs_row(rows: Rows) -> dict[str, object]:
     (row,) = rows("SELECT * FROM location WHERE username = 'bob'")
     return row
 
@@ -197,10 +197,10 @@ def refresh_all(phone: Phone) -> None:
 
 
 def test_refresh_updates_only_four_columns(phone, engine, rows):
-    before = of_bob(rows)
+    before = bobs_row(rows)
     change(engine, "UPDATE location SET user_agent = 'by hand' WHERE username = 'bob'")
     refresh_all(phone)
-    after = of_bob(rows)
+    after = bobs_row(rows)
     assert after["user_agent"] == "by hand", "the refresh overwrote other columns"
     changed = {name for name in before if before[name] != after[name]} - {"user_agent"}
     assert (
@@ -226,11 +226,11 @@ def test_refresh_updates_only_four_columns(phone, engine, rows):
     ],
 )
 def test_externally_changed_row_is_rewritten_in_full(phone, engine, rows, harm):
-    before = of_bob(rows)
+    before = bobs_row(rows)
     change(engine, harm)
     refresh_all(phone)
     assert [row["cseq"] for row in rows("SELECT cseq FROM location")] == [3, 3, 3]
-    after = of_bob(rows)
+    after = bobs_row(rows)
     assert after["expires"] != before["expires"]
     assert str(after["kv_store"]) > str(before["kv_store"])
     for name in set(before) - {"expires", "cseq", "kv_store", "last_modified"}:
@@ -244,7 +244,7 @@ def test_refresh_does_not_overwrite_newer_row(phone, engine, rows):
     said = ", ".join(f"{name} = '{value}'" for name, value in theirs.items())
     change(engine, f"UPDATE location SET {said} WHERE username = 'bob'")
     refresh_all(phone)
-    assert theirs.items() <= of_bob(rows).items()
+    assert theirs.items() <= bobs_row(rows).items()
     assert sorted(row["cseq"] for row in rows("SELECT cseq FROM location")) == [3, 3, 9]
 
 

@@ -14,12 +14,12 @@ from tests.support.torture import rfc4475
 from tests.support.torture.all_cases import CASES, RFC_4475
 from tests.support.torture.case import Case
 
-READ = [case for case in CASES if case.parse_status == 0]
+ACCEPTED = [case for case in CASES if case.parse_status == 0]
 NORMALISED = ("wsinv", "trws", "escruri")  # normalised before forwarding, to remove ambiguity
-REFUSED = [case for case in CASES if case.parse_status]
+REJECTED = [case for case in CASES if case.parse_status]
 
 
-def named(case: Case) -> str:
+def case_id(case: Case) -> str:
     return case.name
 
 
@@ -28,13 +28,13 @@ def test_all_49_rfc_4475_cases_are_covered():
     assert len({case.name for case in CASES}) == len(CASES)
 
 
-@pytest.mark.parametrize("case", READ, ids=named)
+@pytest.mark.parametrize("case", ACCEPTED, ids=case_id)
 def test_valid_message_is_parsed(case):
     message = parse_fully(case.data)
     assert case.check is None or case.check(message)
 
 
-@pytest.mark.parametrize("case", REFUSED, ids=named)
+@pytest.mark.parametrize("case", REJECTED, ids=case_id)
 def test_invalid_message_is_rejected_with_status(case):
     with pytest.raises(BadMessage) as caught:
         parse_fully(case.data)
@@ -42,7 +42,7 @@ def test_invalid_message_is_rejected_with_status(case):
 
 
 @pytest.mark.parametrize(
-    "case", [c for c in READ if c.data[:4] != b"SIP/" and c.name not in NORMALISED], ids=named
+    "case", [c for c in ACCEPTED if c.data[:4] != b"SIP/" and c.name not in NORMALISED], ids=case_id
 )
 def test_forwarded_byte_for_byte(case):
     message = parse(case.data)

@@ -28,7 +28,7 @@ from workers.testing.policy_kit import PolicyKit
 from workers.udp.revision import WorkerConfigRevision
 
 ROOT = Path(__file__).resolve().parents[2]
-WAYS = (
+CODE_PATHS = (
     (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
 )
 STEP = re.compile(r"^- `(.+?)` \(`(.+?)`\): ", re.MULTILINE)
@@ -97,7 +97,7 @@ def reads_a_row(child: ChildProcessContext) -> None:  # noqa: F811
 
 
 ALICE = "sip:alice@example.com"
-THINGS: dict[str, Callable[[ChildProcessContext], None]] = {
+SCENARIOS: dict[str, Callable[[ChildProcessContext], None]] = {
     "A REGISTER with a password": registers,
     "A call from INVITE to BYE": calls,
     "A reload": reloads,
@@ -106,12 +106,12 @@ THINGS: dict[str, Callable[[ChildProcessContext], None]] = {
 
 
 def test_every_documented_code_path_has_a_scenario():
-    assert re.findall(r"^### (.+)$", WAYS, re.MULTILINE) == list(THINGS)
+    assert re.findall(r"^### (.+)$", CODE_PATHS, re.MULTILINE) == list(SCENARIOS)
 
 
-@pytest.mark.parametrize("title", THINGS)
+@pytest.mark.parametrize("title", SCENARIOS)
 def test_documented_functions_are_called_in_order(title, child):  # noqa: F811
-    steps = STEP.findall(WAYS.partition(f"### {title}\n")[2].partition("\n### ")[0])
+    steps = STEP.findall(CODE_PATHS.partition(f"### {title}\n")[2].partition("\n### ")[0])
     assert len(steps) >= 5
     left = list(steps)
 
@@ -125,7 +125,7 @@ def test_documented_functions_are_called_in_order(title, child):  # noqa: F811
     threading.setprofile(follow)
     sys.setprofile(follow)
     try:
-        THINGS[title](child)
+        SCENARIOS[title](child)
     finally:
         sys.setprofile(None)
         threading.setprofile(None)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from tests.support.sip.wire import wire
 
-FIRST = "OPTIONS sip:ben@example.com SIP/2.0\n"
+REQUEST_LINE = "OPTIONS sip:ben@example.com SIP/2.0\n"
 HEADERS = """\
 Via: SIP/2.0/UDP 192.0.2.66:5060;branch=z9hG4bK-evil
 Max-Forwards: 70
@@ -19,18 +19,18 @@ CSeq: 7 OPTIONS
 
 @dataclass(frozen=True)
 class Hostile:
-    """A malicious input; `verdict` is the status that rejects it, or 0 if it must parse."""
+    """A malicious input; `parse_status` is the status that rejects it, or 0 if it must parse."""
 
     name: str
-    verdict: int
+    parse_status: int
     data: bytes
 
 
 def with_lines(lines: str = "", body: bytes = b"") -> bytes:
-    return wire(FIRST + HEADERS + lines, body)
+    return wire(REQUEST_LINE + HEADERS + lines, body)
 
 
-def without(line: str, lines: str = "", first: str = FIRST) -> bytes:
+def without(line: str, lines: str = "", first: str = REQUEST_LINE) -> bytes:
     """Build the default message with the header named `line` replaced by `lines`."""
     kept = [one for one in HEADERS.splitlines(keepends=True) if not one.startswith(line + ":")]
     return wire(first + "".join(kept) + lines)
@@ -46,7 +46,7 @@ def sdp(text: bytes) -> bytes:
 
 
 def register(lines: str) -> bytes:
-    text = (FIRST + HEADERS).replace("OPTIONS", "REGISTER")
+    text = (REQUEST_LINE + HEADERS).replace("OPTIONS", "REGISTER")
     return wire(text + lines + "Content-Length: 0\n")
 
 
@@ -59,7 +59,7 @@ def request_uri(uri: str) -> bytes:
 
 
 def raw(lines: bytes) -> bytes:
-    return wire(FIRST + HEADERS)[:-2] + lines + b"\r\n\r\n"
+    return wire(REQUEST_LINE + HEADERS)[:-2] + lines + b"\r\n\r\n"
 
 
 MULTIPART = "Content-Type: multipart/mixed{boundary}\nContent-Length: {length}\n"
@@ -115,7 +115,7 @@ INPUTS = [
     Hostile("hdr_ws_before_colon_dup", 400, with_lines("Call-ID : other@192.0.2.66\n")),
     Hostile("hdr_fold_in_name", 400, raw(b"Subj\r\n ect: x")),
     Hostile("hdr_fold_before_colon", 400, raw(b"Subject\r\n : x")),
-    Hostile("hdr_fold_first_line", 400, wire(FIRST + " folded: x\n" + HEADERS)),
+    Hostile("hdr_fold_first_line", 400, wire(REQUEST_LINE + " folded: x\n" + HEADERS)),
     Hostile("hdr_fold_blank", 400, raw(b"Subject: x\r\n \t")),
     Hostile("hdr_fold_blank_lf", 400, raw(b"Content-Length: 0\r\n \nSubject: x")),
     Hostile("hdr_no_colon", 400, raw(b"Subject")),
@@ -136,10 +136,10 @@ INPUTS = [
     Hostile("hdr_bare_lf", 0, raw(b"Subject: a\nX-Evil: b")),
     Hostile("hdr_end_is_which", 400, raw(b"Subject: a\n\r\nX-Evil: b")),
     Hostile("hdr_bare_cr", 400, raw(b"Subject: a\rX-Evil: b")),
-    Hostile("hdr_lf_only_message", 0, wire(FIRST + HEADERS).replace(b"\r\n", b"\n")),
-    Hostile("hdr_end_missing", 400, wire(FIRST + HEADERS)[:-2]),
-    Hostile("hdr_end_half", 400, wire(FIRST + HEADERS)[:-1]),
-    Hostile("hdr_end_bare_lf", 0, wire(FIRST + HEADERS)[:-2] + b"\n"),
+    Hostile("hdr_lf_only_message", 0, wire(REQUEST_LINE + HEADERS).replace(b"\r\n", b"\n")),
+    Hostile("hdr_end_missing", 400, wire(REQUEST_LINE + HEADERS)[:-2]),
+    Hostile("hdr_end_half", 400, wire(REQUEST_LINE + HEADERS)[:-1]),
+    Hostile("hdr_end_bare_lf", 0, wire(REQUEST_LINE + HEADERS)[:-2] + b"\n"),
     Hostile("cseq_method_1500", 400, without("CSeq", "CSeq: 7 " + "A" * 1500 + "\n")),
     Hostile(
         "method_1500",
@@ -245,7 +245,7 @@ INPUTS = [
     Hostile("from_two_addresses", 400, without("From", "From: <sip:a@b>;tag=1, <sip:c@d>\n")),
     Hostile("from_two_uris", 0, without("From", "From: sip:a@b <sip:c@d>;tag=1\n")),
     Hostile("keepalive_crlf", 400, b"\r\n\r\n"),
-    Hostile("crlf_before_request", 0, b"\r\n\r\n" + wire(FIRST + HEADERS)),
+    Hostile("crlf_before_request", 0, b"\r\n\r\n" + wire(REQUEST_LINE + HEADERS)),
     Hostile("1-byte", 400, b"\x00"),
     Hostile("0-byte", 400, b""),
     Hostile("65507-byte", 0, length("65000", b"x" * 65_000)),

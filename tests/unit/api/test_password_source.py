@@ -41,7 +41,7 @@ def kit(tmp_path):
     return kit
 
 
-def log_in(kit: PolicyKit, user: str, password: str = "secret") -> list[Sent]:
+def authenticate(kit: PolicyKit, user: str, password: str = "secret") -> list[Sent]:
     return kit.request(
         "INVITE", "sip:1@example.com", caller=f"sip:{user}@example.com", password=password
     )
@@ -53,10 +53,10 @@ def status(sent: list[Sent]) -> int:
 
 @pytest.mark.parametrize("user", ["alice", "bob"])
 def test_correct_password_authenticates(kit, user):
-    assert status(log_in(kit, user)) == 100
+    assert status(authenticate(kit, user)) == 100
     assert status(kit.advance(0.6)) == 200
-    assert status(log_in(kit, user)) == 200  # cached
-    assert status(log_in(kit, user, "guess")) == 407
+    assert status(authenticate(kit, user)) == 200  # cached
+    assert status(authenticate(kit, user, "guess")) == 407
     assert kit.count("policy:asked") == 1
 
 
@@ -78,28 +78,28 @@ def test_find_password_receives_the_realm(tmp_path):
     settings.write_text(auth + '[metrics]\ncounters = ["asked"]\n')
     kit = PolicyKit(script, settings=settings, domains=["example.com"])
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
-    log_in(kit, "alice", "office")
+    authenticate(kit, "alice", "office")
     assert status(kit.advance(0.6)) == 200
 
 
 def test_unknown_user_is_challenged_like_wrong_password(kit):
-    log_in(kit, "nobody")
+    authenticate(kit, "nobody")
     stranger = kit.advance(0.6)
-    log_in(kit, "alice", "guess")
+    authenticate(kit, "alice", "guess")
     wrong = kit.advance(0.6)
     assert status(stranger) == status(wrong) == 407
     assert len(stranger[-1].data) == len(wrong[-1].data) + len("nobody") - len("alice")
 
 
 def test_failing_password_source_uses_cache_or_yields_503(kit):
-    log_in(kit, "alice")
+    authenticate(kit, "alice")
     kit.advance(700)  # longer than the cache TTL
     kit.web.answers.clear()
-    assert status(log_in(kit, "alice")) == 200
-    assert status(log_in(kit, "bob")) == 503
+    assert status(authenticate(kit, "alice")) == 200
+    assert status(authenticate(kit, "bob")) == 503
     assert "'work': 'find_password'" in kit.log[-1]
     kit.advance(2)
-    assert [status(log_in(kit, name)) for name in ("carol", "dave")] == [503, 503]
+    assert [status(authenticate(kit, name)) for name in ("carol", "dave")] == [503, 503]
     assert kit.count("policy:asked") == 3, (
         "the source is not queried for a moment after each failure"
     )
@@ -109,7 +109,7 @@ def test_slow_password_source_times_out_with_503(tmp_path):
     (script := tmp_path / "slow.py").write_text(POLICY.replace("sleep(0.5)", "sleep(9)"))
     kit = PolicyKit(script)
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
-    log_in(kit, "alice")
+    authenticate(kit, "alice")
     assert (status(kit.advance(2.1)), kit.count("sipherd:auth_fetch_failures")) == (503, 1)
 
 
@@ -117,7 +117,7 @@ def test_replaced_script_is_kept_while_find_password_runs(tmp_path):
     (script := tmp_path / "slow.py").write_text(POLICY.replace("sleep(0.5)", "sleep(9)"))
     kit = PolicyKit(script)
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
-    log_in(kit, "alice")
+    authenticate(kit, "alice")
     kit.advance(2.1)  # the request has already timed out
     kit.world.core.policy = load_policy(script).on_request
     assert not kit.world.script.unload_if_no_handler_running()
@@ -126,13 +126,13 @@ def test_replaced_script_is_kept_while_find_password_runs(tmp_path):
 
 
 def test_error_in_find_password_fails_only_that_lookup(kit):
-    log_in(kit, "broken")
+    authenticate(kit, "broken")
     assert status(kit.advance(0.6)) == 503
     assert "KeyError" in kit.log[-1]
     for user in ("odd", "none"):
-        log_in(kit, user)
+        authenticate(kit, user)
         assert status(kit.advance(0.6)) == 503
-    log_in(kit, "alice")
+    authenticate(kit, "alice")
     assert status(kit.advance(0.6)) == 200
 
 

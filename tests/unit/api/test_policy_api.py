@@ -30,30 +30,30 @@ INVITE = """
     m: <sip:alice@192.0.2.1>
     Content-Length: 0
     """
-Make = Callable[[str], PolicyKit]
+KitFactory = Callable[[str], PolicyKit]
 
 
 @pytest.fixture
-def kit(tmp_path: Path) -> Make:
+def kit(tmp_path: Path) -> KitFactory:
     def made(body: str, extra: str = "") -> PolicyKit:
         return with_policy(tmp_path, body, extra)
 
     return made
 
 
-def one(sent: list[Sent], what: str) -> Sent:
+def only_message(sent: list[Sent], what: str) -> Sent:
     (datagram,) = [sent_message for sent_message in sent if sent_message.line.startswith(what)]
     return datagram
 
 
 def relayed(kit: PolicyKit) -> bytes:
-    return one(kit.receive(INVITE), "INVITE").data
+    return only_message(kit.receive(INVITE), "INVITE").data
 
 
 TO_BOB = "request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
 
 
-def test_unmodified_headers_are_forwarded_verbatim(kit: Make) -> None:
+def test_unmodified_headers_are_forwarded_verbatim(kit: KitFactory) -> None:
     sent = relayed(kit(TO_BOB))
     ours = sent.split(b"\r\n")[2:]
     theirs = as_datagram(INVITE).split(b"\r\n")[1:]
@@ -61,7 +61,7 @@ def test_unmodified_headers_are_forwarded_verbatim(kit: Make) -> None:
     assert left == theirs
 
 
-def test_headers_are_added_removed_and_replaced(kit: Make) -> None:
+def test_headers_are_added_removed_and_replaced(kit: KitFactory) -> None:
     sent = relayed(
         kit(
             "request.add_header(b'X-New', b'one')\n"
@@ -102,11 +102,11 @@ HOSTILE = [b"a\r\nVia: x", b"a\nb", b"a\rb", b"a\0b", b"\x7f"]
         "request.reply(200, headers={})",
     ],
 )
-def test_control_characters_in_values_are_rejected(kit: Make, call: str, value: bytes) -> None:
+def test_control_characters_in_values_are_rejected(kit: KitFactory, call: str, value: bytes) -> None:
     harness = kit(
         f"try:\n    {call.format(repr(value))}\nexcept ValueError:\n    request.reply(299)\n"
     )
-    assert one(harness.receive(INVITE), "299")
+    assert only_message(harness.receive(INVITE), "299")
 
 
 @pytest.mark.parametrize(
@@ -116,17 +116,17 @@ def test_control_characters_in_values_are_rejected(kit: Make, call: str, value: 
         *("Route", "Record-Route", "l"),
     ],
 )
-def test_core_headers_cannot_be_added_or_removed(kit: Make, name: str) -> None:
+def test_core_headers_cannot_be_added_or_removed(kit: KitFactory, name: str) -> None:
     for verb in (f"add_header(b'{name}', b'x')", f"remove_header(b'{name}')"):
-        assert one(kit(f"request.{verb}").receive(INVITE), "500")
+        assert only_message(kit(f"request.{verb}").receive(INVITE), "500")
 
 
 @pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
-def test_added_headers_are_limited_in_number_and_size(kit: Make, more: int, sent: str) -> None:
+def test_added_headers_are_limited_in_number_and_size(kit: KitFactory, more: int, sent: str) -> None:
     half = bounds.MAX_ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
     for sizes in ([1] * (bounds.MAX_ADDED_HEADERS + more), [half, half + more]):
         harness = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
-        assert one(harness.receive(INVITE), sent)
+        assert only_message(harness.receive(INVITE), sent)
 
 
 @pytest.mark.parametrize(
@@ -139,62 +139,62 @@ def test_added_headers_are_limited_in_number_and_size(kit: Make, more: int, sent
         ("port=5070", "sip:bob:secret@example.com:5070;user=phone"),
     ],
 )
-def test_change_uri_replaces_parts_of_request_uri(kit: Make, change: str, uri: str) -> None:
+def test_change_uri_replaces_parts_of_request_uri(kit: KitFactory, change: str, uri: str) -> None:
     harness = kit(f"request.change_uri({change})\nrequest.reply(299, request.uri.raw.decode())\n")
-    assert one(harness.receive(INVITE), "299").line == f"299 {uri}"
+    assert only_message(harness.receive(INVITE), "299").line == f"299 {uri}"
 
 
 @pytest.mark.parametrize("user", [b"a@evil.example", b"a;b?c@d", b"a b", b"%zz", b"a:b"])
-def test_user_with_uri_delimiters_is_rejected(kit: Make, user: bytes) -> None:
+def test_user_with_uri_delimiters_is_rejected(kit: KitFactory, user: bytes) -> None:
     harness = kit(f"request.change_uri(user={user!r})\nrequest.reply(299)\n")
-    assert one(harness.receive(INVITE), "500")
+    assert only_message(harness.receive(INVITE), "500")
 
 
-def test_changed_request_uri_is_looked_up_and_relayed(kit: Make) -> None:
+def test_changed_request_uri_is_looked_up_and_relayed(kit: KitFactory) -> None:
     harness = kit("request.change_uri(user=b'carol')\nrequest.relay(request.lookup() or None)\n")
     harness.register("sip:carol@example.com", "sip:carol@192.0.2.3:5060")
-    sent = one(harness.receive(INVITE), "INVITE")
+    sent = only_message(harness.receive(INVITE), "INVITE")
     assert str(sent) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
 
 
-RENAMED = (
+CHANGE_FROM_AND_TO = (
     "request.change_from(display=b'Sales \"north\"', uri=b'sip:+4930@example.com')\n"
     "request.change_to(uri=b'sip:bob@intern.example.com')\n" + TO_BOB
 )
 
 
-def test_changed_from_and_to_are_restored_in_responses(kit: Make) -> None:
-    harness = kit(RENAMED)
-    invite = one(harness.receive(INVITE), "INVITE")
+def test_changed_from_and_to_are_restored_in_responses(kit: KitFactory) -> None:
+    harness = kit(CHANGE_FROM_AND_TO)
+    invite = only_message(harness.receive(INVITE), "INVITE")
     assert b'\r\nf: "Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y\r\n' in invite.data
     assert b"\r\nTo: <sip:bob@intern.example.com>;p=q\r\n" in invite.data
     for status, times in ((180, 1), (200, 2)):
         for _ in range(times):  # also in a retransmitted 2xx
-            up = one(harness.answer(invite, status), str(status))
+            up = only_message(harness.answer(invite, status), str(status))
             assert up.header("From") == '"Alice \\"A\\" B" <sip:alice@example.com>;tag=a1;x=y'
             assert up.header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
-def test_from_and_to_are_restored_in_failure_response(kit: Make) -> None:
-    harness = kit(RENAMED)
-    invite = one(harness.receive(INVITE), "INVITE")
+def test_from_and_to_are_restored_in_failure_response(kit: KitFactory) -> None:
+    harness = kit(CHANGE_FROM_AND_TO)
+    invite = only_message(harness.receive(INVITE), "INVITE")
     up = harness.answer(invite, 486)
-    assert one(up, "ACK").header("From") == '"Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y'
-    assert one(up, "486").header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
+    assert only_message(up, "ACK").header("From") == '"Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y'
+    assert only_message(up, "486").header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
-def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: Make) -> None:
-    renamed = textwrap.indent(f"request.record_route()\n{RECORDED}{RENAMED}", "    ")
+def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: KitFactory) -> None:
+    renamed = textwrap.indent(f"request.record_route()\n{RECORDED}{CHANGE_FROM_AND_TO}", "    ")
     harness = kit(f"if request.in_dialog:\n    request.relay()\nelse:\n{renamed}")
-    invite = one(harness.answer(one(harness.receive(INVITE), "INVITE"), 404), "INVITE")
-    ack = one(harness.follow_up(one(harness.answer(invite, 200), "200"), "ACK"), "ACK").message
-    bye = one(callee_sends(harness, invite, "BYE", 1), "BYE")
+    invite = only_message(harness.answer(only_message(harness.receive(INVITE), "INVITE"), 404), "INVITE")
+    ack = only_message(harness.follow_up(only_message(harness.answer(invite, 200), "200"), "ACK"), "ACK").message
+    bye = only_message(callee_sends(harness, invite, "BYE", 1), "BYE")
     names = [(message.from_addr.uri, message.to_addr.uri) for message in (ack, bye.message)]
     assert names == [
         (b"sip:+4930@example.com", b"sip:bob@intern.example.com"),
         (b"sip:bob@example.com", b"sip:alice@example.com"),
     ]
-    over = one(harness.answer(bye, 200), "200")
+    over = only_message(harness.answer(bye, 200), "200")
     assert over.header("To") == invite.header("From"), "as the callee sent it"
 
 
@@ -223,7 +223,7 @@ def test_successive_from_and_to_changes_accumulate(kit, changes, name):
 def test_change_from_and_create_dialog_fail_in_dialog(tmp_path: Path, work: str) -> None:
     harness = with_policy(tmp_path, f"request.{work}\nrequest.reply(299)", profiles=[])
     text = INVITE.replace(";p=q", ";tag=there")
-    assert one(harness.receive(text), "500")
+    assert only_message(harness.receive(text), "500")
 
 
 # -- Timeouts -------------------------------------------------------------------------------------
@@ -240,11 +240,11 @@ def lines(sent: list[Sent]) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID"])
-def test_remove_identity_strips_asserted_identity_headers(kit: Make, name: str) -> None:
+def test_remove_identity_strips_asserted_identity_headers(kit: KitFactory, name: str) -> None:
     policy_kit = kit(f"if request.has_identity:\n    request.remove_identity()\n{TO_BOB}")
     said = INVITE.replace("X-Odd:", f"{name}: <sip:boss@example.com>\n    X-Odd:")
-    assert b"boss" in one(kit(TO_BOB).receive(said), "INVITE").data
-    assert b"boss" not in one(policy_kit.receive(said), "INVITE").data
+    assert b"boss" in only_message(kit(TO_BOB).receive(said), "INVITE").data
+    assert b"boss" not in only_message(policy_kit.receive(said), "INVITE").data
 
 
 @pytest.mark.parametrize(
@@ -258,10 +258,10 @@ def test_remove_identity_strips_asserted_identity_headers(kit: Make, name: str) 
         ("Call-Info: <http://x/a.png>;purpose=icon, <sip:x>;Intercom=true", "purpose=icon"),
     ],
 )
-def test_remove_auto_answer_strips_intercom_headers(kit: Make, line: str, left: str | None) -> None:
+def test_remove_auto_answer_strips_intercom_headers(kit: KitFactory, line: str, left: str | None) -> None:
     harness = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
     lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
-    sent = one(harness.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
+    sent = only_message(harness.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
     found = [each for each in sent.named(line.partition(":")[0]) if b"<tone>" not in each]
     assert [each.decode().partition(";")[2] for each in found] == ([left] * 2 if left else [])
     assert sent.named(b"Alert-Info") == [b"<tone>,<bell>"]
@@ -276,17 +276,17 @@ def test_remove_auto_answer_strips_intercom_headers(kit: Make, line: str, left: 
     ],
 )
 def test_remove_auto_answer_keeps_alert_info_set_by_policy(
-    kit: Make, change: str, removed: int, left: list
+    kit: KitFactory, change: str, removed: int, left: list
 ) -> None:
     harness = kit(f"request.{change}\nassert request.remove_auto_answer() == {removed}\n{TO_BOB}")
     said = ("Alert-Info: <a>, <intercom>, <b>", "Answer-Mode: Auto", "P-Auto-Answer: 1", "X-Odd:")
     invite = INVITE.replace("X-Odd:", "\n    ".join(said), 1)
-    assert one(harness.receive(invite), "INVITE").message.named(b"Alert-Info") == left
+    assert only_message(harness.receive(invite), "INVITE").message.named(b"Alert-Info") == left
 
 
-def test_ringing_branch_is_cancelled_on_timeout(kit: Make) -> None:
+def test_ringing_branch_is_cancelled_on_timeout(kit: KitFactory) -> None:
     harness = kit(PATIENT)
-    invite = one(harness.receive(INVITE), "INVITE")
+    invite = only_message(harness.receive(INVITE), "INVITE")
     harness.answer(invite, 180)
     assert harness.advance(19.9) == []
     assert lines(harness.advance(0.2)) == [
@@ -298,20 +298,20 @@ def test_ringing_branch_is_cancelled_on_timeout(kit: Make) -> None:
     assert harness.world.remaining_state() == (0, 0, 0)
 
 
-def test_unresponsive_phone_does_not_delay_next_relay(kit: Make) -> None:
+def test_unresponsive_phone_does_not_delay_next_relay(kit: KitFactory) -> None:
     harness = kit(PATIENT)
-    one(harness.receive(INVITE), "INVITE")
+    only_message(harness.receive(INVITE), "INVITE")
     (voicemail,) = [datagram for datagram in harness.advance(20.1) if "voicemail" in datagram.line]
-    assert one(harness.answer(voicemail, 480), "480")
+    assert only_message(harness.answer(voicemail, 480), "480")
     harness.advance(400)
     assert harness.world.remaining_state() == (0, 0, 0)
 
 
-def test_2xx_from_cancelled_branch_wins_the_call(kit: Make) -> None:
+def test_2xx_from_cancelled_branch_wins_the_call(kit: KitFactory) -> None:
     harness = kit(PATIENT)
-    invite = one(harness.receive(INVITE), "INVITE")
+    invite = only_message(harness.receive(INVITE), "INVITE")
     harness.answer(invite, 180)
-    voicemail = one(harness.advance(20.1), "INVITE")
+    voicemail = only_message(harness.advance(20.1), "INVITE")
     harness.answer(voicemail, 180)
     assert lines(harness.answer(invite, 200)) == [
         "192.0.2.1:5060 200 Answer",
@@ -319,36 +319,36 @@ def test_2xx_from_cancelled_branch_wins_the_call(kit: Make) -> None:
     ]
 
 
-def test_relay_timeout_yields_408(kit: Make) -> None:
+def test_relay_timeout_yields_408(kit: KitFactory) -> None:
     harness = kit("await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=5)\n")
     harness.world.worker.invite_timeout_s = 60  # the default when a relay has no timeout
-    one(harness.receive(INVITE), "INVITE")
-    assert one(harness.advance(5.1), "408")
+    only_message(harness.receive(INVITE), "INVITE")
+    assert only_message(harness.advance(5.1), "408")
 
 
-def test_timeout_covers_all_branches_together(kit: Make) -> None:
+def test_timeout_covers_all_branches_together(kit: KitFactory) -> None:
     harness = kit("await request.relay(request.lookup(), silence=2, timeout=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
         harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
     harness.answer(harness.receive(INVITE)[1], 180)
     sent = harness.advance(5.1)
-    assert one(sent, "408")
+    assert only_message(sent, "408")
     assert "192.0.2.4" not in str(lines(sent))
 
 
-def test_outcome_includes_the_response(kit: Make) -> None:
+def test_outcome_includes_the_response(kit: KitFactory) -> None:
     harness = kit(
         "outcome = await request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
         "contact = outcome.response.named(b'contact')[0]\n"
         "await request.relay([target_for(contact.strip(b'<>'))])\n"
     )
-    invite = one(harness.receive(INVITE), "INVITE")
-    moved = one(harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
+    invite = only_message(harness.receive(INVITE), "INVITE")
+    moved = only_message(harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
     assert str(moved) == "192.0.2.30:5060 INVITE sip:bob@192.0.2.30"
-    assert one(harness.answer(moved, 486), "486"), "the redirect is not forwarded to the caller"
+    assert only_message(harness.answer(moved, 486), "486"), "the redirect is not forwarded to the caller"
 
 
-def test_first_2xx_wins_and_cancels_other_branches(kit: Make) -> None:
+def test_first_2xx_wins_and_cancels_other_branches(kit: KitFactory) -> None:
     harness = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51, 52)])\n"
     )
@@ -362,7 +362,7 @@ def test_first_2xx_wins_and_cancels_other_branches(kit: Make) -> None:
     ]
 
 
-def test_timeout_cancel_does_not_inherit_earlier_reason(kit: Make) -> None:
+def test_timeout_cancel_does_not_inherit_earlier_reason(kit: KitFactory) -> None:
     harness = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.%d' % n) for n in (50, 51)])\n"
         "await request.relay([target_for(b'sip:1@192.0.2.52')], timeout=5)\n"
@@ -370,13 +370,13 @@ def test_timeout_cancel_does_not_inherit_earlier_reason(kit: Make) -> None:
     )
     first, second = harness.receive(INVITE)[1:]
     harness.answer(second, 180)
-    declined = one(harness.answer(first, 603), "CANCEL")
+    declined = only_message(harness.answer(first, 603), "CANCEL")
     assert declined.header("Reason") == 'SIP;cause=603;text="Decline"'
-    harness.answer(one(harness.answer(second, 487), "INVITE"), 180)
-    assert one(harness.advance(5.2), "CANCEL sip:1@192.0.2.52").header("Reason") is None
+    harness.answer(only_message(harness.answer(second, 487), "INVITE"), 180)
+    assert only_message(harness.advance(5.2), "CANCEL sip:1@192.0.2.52").header("Reason") is None
 
 
-def test_sleep_delays_the_policy(kit: Make) -> None:
+def test_sleep_delays_the_policy(kit: KitFactory) -> None:
     harness = kit("await request.sleep(100)\nrequest.reply(480)\n")
     assert lines(harness.receive(INVITE)) == ["192.0.2.1:5060 100 Trying"]
     assert harness.advance(99.9) == []
@@ -384,17 +384,17 @@ def test_sleep_delays_the_policy(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("has_relayed", [False, True])
-def test_cancel_during_sleep_gets_487_immediately(kit: Make, has_relayed: bool) -> None:
+def test_cancel_during_sleep_gets_487_immediately(kit: KitFactory, has_relayed: bool) -> None:
     harness = kit(RECORDED * has_relayed + "await request.sleep(3)\nrequest.relay()\n")
     sent = harness.receive(INVITE)
     if has_relayed:
-        harness.answer(one(sent, "INVITE"), 486)
+        harness.answer(only_message(sent, "INVITE"), 486)
     assert [each.message.status for each in harness.hang_up()] == [200, 487]
     assert not [each for each in harness.advance(4) if each.message.is_request]
 
 
 @pytest.mark.parametrize(("end", "heard"), [("reply(486)", [486]), ("drop()", [])])
-def test_policy_may_continue_after_reply_or_drop(kit: Make, end: str, heard: list[int]) -> None:
+def test_policy_may_continue_after_reply_or_drop(kit: KitFactory, end: str, heard: list[int]) -> None:
     harness = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
     assert [datagram.message.status for datagram in harness.receive(INVITE)] == heard
     assert harness.world.remaining_state()[0] == 0
@@ -402,13 +402,13 @@ def test_policy_may_continue_after_reply_or_drop(kit: Make, end: str, heard: lis
     assert harness.log[-1].startswith("over")
 
 
-def test_policy_may_drop_request_after_await(kit: Make) -> None:
+def test_policy_may_drop_request_after_await(kit: KitFactory) -> None:
     harness = kit("await request.sleep(1)\nrequest.drop()\n")
     harness.receive(INVITE)
     assert (harness.advance(1.1), harness.world.remaining_state()[0]) == ([], 0)
 
 
-def test_request_values_persist_across_await(kit: Make) -> None:
+def test_request_values_persist_across_await(kit: KitFactory) -> None:
     harness = kit(
         "assert request.values == {}\n"
         "request.values['tries'] = 1\n"
@@ -416,7 +416,7 @@ def test_request_values_persist_across_await(kit: Make) -> None:
         "request.reply(200 + request.values['tries'])\n"
     )
     harness.receive(INVITE)
-    assert one(harness.advance(1), "201")
+    assert only_message(harness.advance(1), "201")
 
 
 @pytest.mark.parametrize(
@@ -429,7 +429,7 @@ def test_request_values_persist_across_await(kit: Make) -> None:
         "sql_execute('DELETE FROM nothing')",
     ],
 )
-def test_policy_with_too_many_awaits_is_stopped(kit: Make, work: str) -> None:
+def test_policy_with_too_many_awaits_is_stopped(kit: KitFactory, work: str) -> None:
     harness = kit(f"for _ in range(1_000):\n    await request.{work}\nrequest.reply(480)\n")
     sent = harness.receive(INVITE) + harness.advance(60)
     assert "192.0.2.1:5060 500 Server Internal Error" in lines(sent)
@@ -461,13 +461,13 @@ G729
 """
 
 
-def test_policy_reads_sdp_of_request(kit: Make) -> None:
+def test_policy_reads_sdp_of_request(kit: KitFactory) -> None:
     harness = kit(
         "said = request.description\nrequest.reply(299, f'{said.codecs} {said.is_hold}')\n"
     )
     streams = "m=audio 4 RTP/AVP 0\na=sendonly\nm=video 8 RTP/AVP 96"
     text = WITH_BODY.strip().replace("l: 4\n", "").replace("G729", streams)
-    assert one(harness.receive(text.replace("\n", "\r\n")), "299").line == "299 ['PCMU', '96'] True"
+    assert only_message(harness.receive(text.replace("\n", "\r\n")), "299").line == "299 ['PCMU', '96'] True"
 
 
 @pytest.mark.parametrize(
@@ -491,18 +491,18 @@ def test_policy_reads_sdp_of_request(kit: Make) -> None:
     ],
 )
 def test_replaced_body_is_forwarded(
-    kit: Make, given: str, length: str, kind: str, body: bytes
+    kit: KitFactory, given: str, length: str, kind: str, body: bytes
 ) -> None:
     harness = kit(f"request.replace_body({given})\nrequest.add_header('X-New', 'one')\n" + TO_BOB)
-    sent = one(harness.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
+    sent = only_message(harness.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
     assert sent.message.body == body
     assert (sent.header("Content-Length"), sent.header("Content-Type")) == (length, kind)
     assert sent.header("X-New") == "one"
 
 
-def test_added_body_needs_content_type(kit: Make) -> None:
+def test_added_body_needs_content_type(kit: KitFactory) -> None:
     harness = kit("request.replace_body('hello', 'text/plain')\n" + TO_BOB)
-    sent = one(harness.receive(INVITE), "INVITE")
+    sent = only_message(harness.receive(INVITE), "INVITE")
     assert (sent.message.body, sent.header("Content-Type")) == (b"hello", "text/plain")
     given = kit("request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB)
     assert relayed(given).endswith(b"Length: 1\r\nContent-Type: a/b\r\n\r\nx")
@@ -513,7 +513,7 @@ def test_added_body_needs_content_type(kit: Make) -> None:
         "    try:\n        request.replace_body(*given)\n        raise SystemError\n"
         "    except ValueError:\n        pass\n" + TO_BOB
     )
-    assert one(refused.receive(INVITE), "INVITE").message.body == b""
+    assert only_message(refused.receive(INVITE), "INVITE").message.body == b""
 
 
 # -- replies --------------------------------------------------------------------------------------
@@ -521,14 +521,14 @@ def test_added_body_needs_content_type(kit: Make) -> None:
 RECORDED = "await request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
 
 
-def replying(body: str) -> str:
+def on_reply_source(body: str) -> str:
     return "\ndef on_reply(request, reply):\n" + textwrap.indent(textwrap.dedent(body), "    ")
 
 
-def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
+def test_on_reply_changes_forwarded_responses(kit: KitFactory) -> None:
     harness = kit(
         RECORDED,
-        replying(
+        on_reply_source(
             """
             if reply.status == 183:
                 reply.drop()
@@ -540,13 +540,13 @@ def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
             """
         ),
     )
-    invite = one(harness.receive(INVITE), "INVITE")
+    invite = only_message(harness.receive(INVITE), "INVITE")
     assert harness.answer(invite, 183) == []
-    assert one(harness.receive(INVITE), "100"), (
+    assert only_message(harness.receive(INVITE), "100"), (
         "a retransmitted INVITE gets the last forwarded response"
     )
     for status in (180, 200, 200):
-        up = one(harness.answer(invite, status, headers={"Server": "x"}), str(status))
+        up = only_message(harness.answer(invite, status, headers={"Server": "x"}), str(status))
         assert (up.header("X-Via"), up.header("Server")) == ("example.com", None)
         assert (up.header("X-Said"), up.header("X-From")) == (
             "Answer to INVITE",
@@ -556,45 +556,45 @@ def test_on_reply_changes_forwarded_responses(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("kind", ["", ", 'application/sdp'"])
-def test_on_reply_replaces_body(kit: Make, kind: str) -> None:
+def test_on_reply_replaces_body(kit: KitFactory, kind: str) -> None:
     """The Content-Type is kept unless the policy gives one."""
-    harness = kit(RECORDED, replying(f"reply.replace_body('v=0'{kind})"))
+    harness = kit(RECORDED, on_reply_source(f"reply.replace_body('v=0'{kind})"))
     had = {} if kind else {"Content-Type": "application/sdp"}
-    up = one(harness.answer(one(harness.receive(INVITE), "INVITE"), 200, headers=had), "200")
+    up = only_message(harness.answer(only_message(harness.receive(INVITE), "INVITE"), 200, headers=had), "200")
     assert (up.message.body, up.header("Content-Length")) == (b"v=0", "3")
     assert up.header("Content-Type") == "application/sdp"
 
 
-def test_reliable_provisional_response_cannot_be_dropped(kit: Make) -> None:
-    harness = kit(RECORDED, replying("reply.drop()"))
-    invite = one(harness.receive(INVITE), "INVITE")
+def test_reliable_provisional_response_cannot_be_dropped(kit: KitFactory) -> None:
+    harness = kit(RECORDED, on_reply_source("reply.drop()"))
+    invite = only_message(harness.receive(INVITE), "INVITE")
     assert harness.answer(invite, 183) == []
-    assert one(harness.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183")
+    assert only_message(harness.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183")
 
 
 @pytest.mark.parametrize("status", [200, 486])
-def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: Make, status: int) -> None:
-    harness = kit(RECORDED, replying("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
-    invite = one(harness.receive(INVITE), "INVITE")
-    up = one(harness.answer(invite, status), str(status))
+def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: KitFactory, status: int) -> None:
+    harness = kit(RECORDED, on_reply_source("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
+    invite = only_message(harness.receive(INVITE), "INVITE")
+    up = only_message(harness.answer(invite, status), str(status))
     assert up.header("X-Seen") is None, "the changes of a failing handler are discarded"
     assert harness.count("sipherd:policy_errors") == 1
 
 
-def test_unawaited_coroutine_in_on_reply_does_not_fail_next_request(kit: Make) -> None:
-    harness = kit(TO_BOB, "\nasync def note(reply):\n    pass\n" + replying("note(reply)"))
-    harness.answer(one(harness.receive(INVITE), "INVITE"), 200)
-    assert one(harness.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
+def test_unawaited_coroutine_in_on_reply_does_not_fail_next_request(kit: KitFactory) -> None:
+    harness = kit(TO_BOB, "\nasync def note(reply):\n    pass\n" + on_reply_source("note(reply)"))
+    harness.answer(only_message(harness.receive(INVITE), "INVITE"), 200)
+    assert only_message(harness.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
 
 
-def test_reload_may_remove_on_reply_during_ringing(kit: Make) -> None:
-    harness = kit(RECORDED, replying("reply.drop()"))
-    invite = one(harness.receive(INVITE), "INVITE")
+def test_reload_may_remove_on_reply_during_ringing(kit: KitFactory) -> None:
+    harness = kit(RECORDED, on_reply_source("reply.drop()"))
+    invite = only_message(harness.receive(INVITE), "INVITE")
     harness.world.worker.on_reply = None
     assert (lines(harness.answer(invite, 180)), harness.log) == (["192.0.2.1:5060 180 Answer"], [])
 
 
-def test_on_reply_must_not_be_async(kit: Make) -> None:
+def test_on_reply_must_not_be_async(kit: KitFactory) -> None:
     with pytest.raises(ConfigError, match="plain `def`"):
         kit("pass\n", "\nasync def on_reply(request, reply):\n    pass\n")
 
@@ -602,19 +602,19 @@ def test_on_reply_must_not_be_async(kit: Make) -> None:
 # -- Policy errors --------------------------------------------------------------------------------
 
 
-def test_policy_without_response_yields_500_and_is_logged(kit: Make) -> None:
+def test_policy_without_response_yields_500_and_is_logged(kit: KitFactory) -> None:
     harness = kit("pass\n")
-    assert one(harness.receive(INVITE), "500")
+    assert only_message(harness.receive(INVITE), "500")
     assert harness.log == ["policy gave no answer {'method': 'INVITE'}"]
 
 
-def test_policy_error_logs_traceback_once_and_is_always_counted(kit: Make) -> None:
+def test_policy_error_logs_traceback_once_and_is_always_counted(kit: KitFactory) -> None:
     harness = kit(
         "if request.method == 'OPTIONS':\n    {}[0]\nraise KeyError(request.message.cseq)\n"
     )
     for _ in range(25):
-        assert one(harness.request("MESSAGE", "sip:bob@example.com"), "500")
-    assert one(harness.request("OPTIONS", "sip:bob@example.com"), "500")
+        assert only_message(harness.request("MESSAGE", "sip:bob@example.com"), "500")
+    assert only_message(harness.request("OPTIONS", "sip:bob@example.com"), "500")
     told = [fields for _, event, fields in harness.world.log.events if event == "policy failed"]
     assert [(fields["times"], bool(fields["trace"])) for fields in told] == [
         (1, True),
@@ -640,9 +640,9 @@ for number in (50, 51):
 """
 
 
-def test_response_timeout_fails_over_to_next_gateway(kit: Make) -> None:
+def test_response_timeout_fails_over_to_next_gateway(kit: KitFactory) -> None:
     harness = kit(FAILOVER)
-    first = one(harness.receive(INVITE), "INVITE")
+    first = only_message(harness.receive(INVITE), "INVITE")
     second = next(each for each in harness.advance(5.1) if "51" in str(each))
     assert str(second) == "192.0.2.51:5060 INVITE sip:1@192.0.2.51"
     harness.answer(second, 100)
@@ -655,7 +655,7 @@ def test_response_timeout_fails_over_to_next_gateway(kit: Make) -> None:
     assert harness.world.remaining_state() == (0, 0, 0)
 
 
-def test_slow_dns_lookup_counts_against_response_timeout(kit: Make) -> None:
+def test_slow_dns_lookup_counts_against_response_timeout(kit: KitFactory) -> None:
     harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net"))
     names = {b"gw%d.example.net" % n: (address(f"192.0.2.{n}:5060"),) for n in (50, 51)}
     harness.world.names, harness.world.delays_dns = names, True
@@ -665,7 +665,7 @@ def test_slow_dns_lookup_counts_against_response_timeout(kit: Make) -> None:
     assert lines(harness.world.collect()) == ["192.0.2.51:5060 INVITE sip:1@gw51.example.net"]
 
 
-def test_message_is_not_sent_after_its_timeout(kit: Make) -> None:
+def test_message_is_not_sent_after_its_timeout(kit: KitFactory) -> None:
     harness = kit(FAILOVER.replace("192.0.2.%d", "gw%d.example.net").replace("silence", "timeout"))
     harness.world.names = {b"gw50.example.net": (address("192.0.2.50:5060"),)}
     harness.world.delays_dns = True
@@ -675,17 +675,17 @@ def test_message_is_not_sent_after_its_timeout(kit: Make) -> None:
     assert harness.world.collect() == []
 
 
-def test_removed_proxy_require_is_not_enforced(kit: Make) -> None:
+def test_removed_proxy_require_is_not_enforced(kit: KitFactory) -> None:
     needs = {"Proxy-Require": "telepathy"}
     for work, line in (
         ("remove_header('Proxy-Require')", "MESSAGE"),
         ("remove_header('X')", "420"),
     ):
         harness = kit(f"request.{work}\n{TO_BOB}")
-        assert one(harness.request("MESSAGE", "sip:bob@example.com", headers=needs), line)
+        assert only_message(harness.request("MESSAGE", "sip:bob@example.com", headers=needs), line)
 
 
-def test_response_timeout_applies_only_to_its_own_relay(kit: Make) -> None:
+def test_response_timeout_applies_only_to_its_own_relay(kit: KitFactory) -> None:
     harness = kit(
         "await request.relay([target_for(b'sip:1@192.0.2.50')], silence=1)\n"
         "await request.relay([target_for(b'sip:1@192.0.2.51')])\n"
@@ -695,7 +695,7 @@ def test_response_timeout_applies_only_to_its_own_relay(kit: Make) -> None:
     assert {datagram.line.partition(" ")[0] for datagram in harness.advance(9)} == {"INVITE"}
 
 
-def test_message_is_not_retransmitted_to_address_after_failover(kit: Make) -> None:
+def test_message_is_not_retransmitted_to_address_after_failover(kit: KitFactory) -> None:
     harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=1)\n")
     places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     harness.world.names = {b"gw.example.net": places}
@@ -704,39 +704,39 @@ def test_message_is_not_retransmitted_to_address_after_failover(kit: Make) -> No
     assert {datagram.to for datagram in harness.advance(0.8)} == {places[1]}
 
 
-def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: Make) -> None:
+def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: KitFactory) -> None:
     """Contacts that point at each other would otherwise amplify the request (RFC 5393 §5.3)."""
     harness = kit("request.relay(request.lookup())\n")
     for number, q in ((2, "1.0"), (3, "0.5")):
         harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
     via = "Via: SIP/2.0/UDP 192.0.2.{};branch=z9hG4bK2\n    "
     again = INVITE.replace("Via", via.format(9) + via.format(100) + "Via")
-    sent = [one(harness.receive(each), "INVITE") for each in (INVITE, again)]
+    sent = [only_message(harness.receive(each), "INVITE") for each in (INVITE, again)]
     assert [each.header("Max-Breadth") for each in sent] == ["60", "30"]
 
 
-def test_each_resolved_address_has_its_own_response_timeout(kit: Make) -> None:
+def test_each_resolved_address_has_its_own_response_timeout(kit: KitFactory) -> None:
     harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=4)\n")
     places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
     harness.world.names = {b"gw.example.net": places}
-    first = one(harness.receive(INVITE), "INVITE")
+    first = only_message(harness.receive(INVITE), "INVITE")
     harness.advance(3)
-    second = one(harness.answer(first, 503), "INVITE")
+    second = only_message(harness.answer(first, 503), "INVITE")
     assert second.to == places[1]
     assert {datagram.to for datagram in harness.advance(3.9)} == {second.to}
-    assert one(harness.advance(0.2), "408")
+    assert only_message(harness.advance(0.2), "408")
 
 
 @pytest.mark.parametrize(("status", "hangs_up", "told"), [(500, False, "500"), (503, True, "487")])
 def test_only_503_fails_over_to_next_address(
-    kit: Make, status: int, hangs_up: bool, told: str
+    kit: KitFactory, status: int, hangs_up: bool, told: str
 ) -> None:
     """Any other response shows that the server is up (RFC 3263 §4.3)."""
     harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')])\n")
     harness.world.names = {
         b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
     }
-    invite = one(harness.receive(INVITE), "INVITE")
+    invite = only_message(harness.receive(INVITE), "INVITE")
     if hangs_up:
         harness.answer(invite, 180)
         harness.hang_up()
@@ -744,40 +744,40 @@ def test_only_503_fails_over_to_next_address(
     assert [datagram.line.partition(" ")[0] for datagram in sent] == ["ACK", told]
 
 
-def test_second_address_may_ring_for_a_long_time(kit: Make) -> None:
+def test_second_address_may_ring_for_a_long_time(kit: KitFactory) -> None:
     """Its 200 is still forwarded after the first address's transaction has been removed."""
     harness = kit("request.relay([target_for('sip:1@gw.example.net')])\n")
     harness.world.names = {
         b"gw.example.net": (address("192.0.2.50:5060"), address("192.0.2.51:5060"))
     }
-    first = one(harness.receive(INVITE), "INVITE")
-    second = one(harness.answer(first, 503), "INVITE")
+    first = only_message(harness.receive(INVITE), "INVITE")
+    second = only_message(harness.answer(first, 503), "INVITE")
     harness.answer(second, 180)
     harness.advance(60)
-    assert one(harness.answer(second, 200), "200").to == address("192.0.2.1:5060")
+    assert only_message(harness.answer(second, 200), "200").to == address("192.0.2.1:5060")
 
 
-def test_delivered_message_is_not_sent_to_name_resolved_later(kit: Make) -> None:
+def test_delivered_message_is_not_sent_to_name_resolved_later(kit: KitFactory) -> None:
     harness = kit(
         "request.relay([target_for(f'sip:1@{at}') for at in ('gw.example.net', '192.0.2.2')])"
     )
     harness.world.names = {b"gw.example.net": (address("192.0.2.50:5060"),)}
     harness.world.delays_dns = True
-    harness.answer(one(harness.request("MESSAGE", "sip:1@example.com"), "MESSAGE"), 200)
+    harness.answer(only_message(harness.request("MESSAGE", "sip:1@example.com"), "MESSAGE"), 200)
     harness.world.complete_dns_queries()
     assert harness.world.collect() == []
 
 
-def test_default_ring_timeout_applies_only_to_invite(kit: Make) -> None:
+def test_default_ring_timeout_applies_only_to_invite(kit: KitFactory) -> None:
     harness = kit(TO_BOB)
     harness.world.worker.invite_timeout_s = 3
-    message = one(harness.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
-    harness.answer(one(harness.receive(INVITE), "INVITE"), 180)
-    assert one(harness.advance(3.1), "CANCEL")
-    assert one(harness.answer(message, 200), "200")
+    message = only_message(harness.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
+    harness.answer(only_message(harness.receive(INVITE), "INVITE"), 180)
+    assert only_message(harness.advance(3.1), "CANCEL")
+    assert only_message(harness.answer(message, 200), "200")
 
 
-def test_response_timeout_spares_ringing_branch_then_tries_next_group(kit: Make) -> None:
+def test_response_timeout_spares_ringing_branch_then_tries_next_group(kit: KitFactory) -> None:
     harness = kit("await request.relay(request.lookup(), silence=5)\n")
     for number, q in ((2, "1.0"), (3, "1.0"), (4, "0.5")):
         harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
@@ -823,19 +823,19 @@ def test_api_accepts_str_or_bytes(as_given: type, tmp_path: Path) -> None:
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     harness = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"030": ["north"]})
     harness.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    sent = one(harness.receive(INVITE), "INVITE").data
+    sent = only_message(harness.receive(INVITE), "INVITE").data
     assert b"\r\nX-New: One\r\nX-Other: Two\r\n" in sent
     assert b'\r\nf: "Sales" <sip:Desk@example.com>;tag=a1;x=y\r\n' in sent
     assert b'\r\nTo: "Carol" <sip:Carol@example.com>;p=q\r\n' in sent
     assert harness.log == []
 
 
-def test_target_for_accepts_str(kit: Make) -> None:
+def test_target_for_accepts_str(kit: KitFactory) -> None:
     harness = kit("request.relay([target_for('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
-    assert str(one(harness.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
+    assert str(only_message(harness.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
 
 
-def test_policy_may_use_every_status_and_log_level(kit: Make) -> None:
+def test_policy_may_use_every_status_and_log_level(kit: KitFactory) -> None:
     levels = ("debug", "info", "warning", "error")
     logs = "".join(f"request.log('Said', '{level}', method='own')\n" for level in levels)
     harness = kit(logs + "for status in (100, 199, 699):\n    request.reply(status)\n")
@@ -849,9 +849,9 @@ def test_policy_may_use_every_status_and_log_level(kit: Make) -> None:
 
 
 @pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
-def test_reply_accepts_str_or_bytes(kit: Make, text: str) -> None:
+def test_reply_accepts_str_or_bytes(kit: KitFactory, text: str) -> None:
     words = [text.format(each) for each in ("Too many", "X: Y\\r\\n", " Why\\n")]
-    answer = one(kit("request.reply(486, {}, {}, {})\n".format(*words)).receive(INVITE), "486")
+    answer = only_message(kit("request.reply(486, {}, {}, {})\n".format(*words)).receive(INVITE), "486")
     assert answer.line == "486 Too many"
     assert answer.header("X") == "Y"
     assert answer.message.body == b" Why\n"
@@ -860,50 +860,50 @@ def test_reply_accepts_str_or_bytes(kit: Make, text: str) -> None:
 # -- Identity and source of a request -------------------------------------------------------------
 
 
-SEEN = """
+PREDICATES_POLICY = """
 names = "is_for_us is_emergency is_from_us is_from_colleague is_anonymous has_identity has_route"
 names += " is_registered is_unsupported came_by_our_route behind_nat must_authenticate"
 request.reply(299, " ".join(each for each in names.split() if getattr(request, each)))
 """
 ALICE, EVE, UNKNOWN_USER = "alice@example.com", "eve@example.net", "anonymous@anonymous.invalid"
-BOB, AWAY, AT_BOB = "sip:bob@example.com", "sip:carol@192.0.2.9", "is_for_us is_registered"
-OURS = "is_from_us must_authenticate"
-NAMED = "P-Preferred-Identity: <sip:{}>"
-SIGNED = 'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="x", response=""'
+BOB, EXTERNAL_URI, AT_BOB = "sip:bob@example.com", "sip:carol@192.0.2.9", "is_for_us is_registered"
+LOCAL_CALLER_PREDICATES = "is_from_us must_authenticate"
+PREFERRED_IDENTITY = "P-Preferred-Identity: <sip:{}>"
+CREDENTIALS_HEADER = 'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="x", response=""'
 
 
 @pytest.mark.parametrize(
     ("caller", "called", "header", "seen"),
     [
-        (ALICE, BOB, "", f"{AT_BOB} {OURS} is_from_colleague"),
-        (ALICE, AWAY, "", OURS),
-        ("alice@192.0.2.100", "sip:bob@192.0.2.100", "", f"{AT_BOB} {OURS} is_from_colleague"),
+        (ALICE, BOB, "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
+        (ALICE, EXTERNAL_URI, "", LOCAL_CALLER_PREDICATES),
+        ("alice@192.0.2.100", "sip:bob@192.0.2.100", "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
         ("alice@192.0.2.100:9", "sip:bob@192.0.2.100", "", AT_BOB),  # not a local port
         (EVE, BOB, "", AT_BOB),
         ("eve@notexample.com", BOB, "", AT_BOB),
         (EVE, "sip:zoe@example.net", "", ""),
         (UNKNOWN_USER, BOB, "", f"{AT_BOB} is_anonymous"),
         (
-            *(UNKNOWN_USER, BOB, NAMED.format(ALICE)),
-            f"{AT_BOB} {OURS} is_from_colleague is_anonymous has_identity",
+            *(UNKNOWN_USER, BOB, PREFERRED_IDENTITY.format(ALICE)),
+            f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague is_anonymous has_identity",
         ),
-        (UNKNOWN_USER, BOB, NAMED.format(EVE), f"{AT_BOB} is_anonymous has_identity"),
+        (UNKNOWN_USER, BOB, PREFERRED_IDENTITY.format(EVE), f"{AT_BOB} is_anonymous has_identity"),
         (
             UNKNOWN_USER,
-            AWAY,
+            EXTERNAL_URI,
             f"Remote-Party-ID: <sip:{ALICE}>",
-            f"{OURS} is_anonymous has_identity",
+            f"{LOCAL_CALLER_PREDICATES} is_anonymous has_identity",
         ),
-        (UNKNOWN_USER, AWAY, SIGNED.format("example.com"), f"{OURS} is_anonymous"),
-        (UNKNOWN_USER, AWAY, SIGNED.format("office"), f"{OURS} is_anonymous"),
-        (UNKNOWN_USER, AWAY, SIGNED.format("example.net"), "is_anonymous"),
-        (EVE, AWAY, SIGNED.format("example.com"), ""),
+        (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.com"), f"{LOCAL_CALLER_PREDICATES} is_anonymous"),
+        (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("office"), f"{LOCAL_CALLER_PREDICATES} is_anonymous"),
+        (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.net"), "is_anonymous"),
+        (EVE, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.com"), ""),
         (EVE, "sip:112@192.0.2.9", "", "is_emergency"),
         (EVE, "sip:112@example.com", "", "is_for_us is_emergency"),
         (EVE, "tel:112", "", "is_for_us is_emergency"),
         (EVE, BOB, "Contact: <sip:eve@10.0.0.7>", f"{AT_BOB} behind_nat"),
-        (EVE, AWAY, "Route: <sip:192.0.2.8;lr>", "has_route"),
-        (EVE, AWAY, "Route: <sip:192.0.2.100;lr>", ""),
+        (EVE, EXTERNAL_URI, "Route: <sip:192.0.2.8;lr>", "has_route"),
+        (EVE, EXTERNAL_URI, "Route: <sip:192.0.2.100;lr>", ""),
     ],
 )
 def test_request_predicates_for_caller_and_callee(tmp_path, caller, called, header, seen):
@@ -913,7 +913,7 @@ def test_request_predicates_for_caller_and_callee(tmp_path, caller, called, head
     headers = {name: value} if name else {}
     for apart in ("true", "false"):
         settings.write_text(f'[auth]\nenabled = true\nrealm = "office"\nuse_domain = {apart}\n')
-        harness = with_policy(tmp_path, SEEN, settings=settings, **options)
+        harness = with_policy(tmp_path, PREDICATES_POLICY, settings=settings, **options)
         harness.register(BOB, "sip:bob@192.0.2.2:5060")
         (answer,) = harness.request("INVITE", called, caller=f"sip:{caller}", headers=headers)
         assert {*answer.message.reason.decode().split()} - {"Unknown"} == {*seen.split()}
@@ -929,10 +929,10 @@ def test_unauthenticated_callers_need_strangers_option(tmp_path, work, strangers
     assert (sent[-1].message.status != 403) is strangers
 
 
-def test_register_is_not_topology_hidden(kit: Make) -> None:
+def test_register_is_not_topology_hidden(kit: KitFactory) -> None:
     harness = kit("request.hide()\n" + TO_BOB)
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
-    sent = one(harness.request("REGISTER", "sip:example.org", headers=contact), "REGISTER")
+    sent = only_message(harness.request("REGISTER", "sip:example.org", headers=contact), "REGISTER")
     assert (sent.header("Contact"), sent.message.via_count) == (contact["Contact"], 2)
 
 
@@ -941,7 +941,7 @@ def test_register_is_not_topology_hidden(kit: Make) -> None:
     [(TLS, "alice@x", True), (TLS, "bob@x", False), (UDP, "alice@x", False), (TLS, "", True)],
 )
 def test_address_entry_matches_transport_and_pattern(
-    kit: Make, transport: int, pattern: str, found: bool
+    kit: KitFactory, transport: int, pattern: str, found: bool
 ) -> None:
     harness = kit(
         f"request.reply(299, str(request.check_source_address(1, {pattern!r}) is not None))"
@@ -956,33 +956,33 @@ def test_address_entry_matches_transport_and_pattern(
 
 
 @pytest.mark.parametrize(("port", "group"), [(5060, 7), (5061, -1)])
-def test_address_group_may_match_a_single_port(kit: Make, port: int, group: int) -> None:
+def test_address_group_may_match_a_single_port(kit: KitFactory, port: int, group: int) -> None:
     harness = kit("request.reply(299, str(request.source_group))\n")
     harness.add_address(7, "192.0.2.1", port=5060)
-    answer = one(harness.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
+    answer = only_message(harness.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
     assert answer.line == f"299 {group}"
 
 
-def test_sql_execute_returns_number_of_changed_rows(kit: Make) -> None:
+def test_sql_execute_returns_number_of_changed_rows(kit: KitFactory) -> None:
     harness = kit(
         "statement = 'UPDATE users SET calls = calls + 1 WHERE name = :name'\n"
         "done = await request.sql_execute(statement, name=request.uri.user)\n"
         "request.reply(200 + done.count, done.failure or str(done.ok))\n"
     )
     harness.database.script("CREATE TABLE users (name, calls); INSERT INTO users VALUES ('bob', 0)")
-    assert one(harness.receive(INVITE), "201").line == "201 True"
-    assert one(harness.request("MESSAGE", "sip:eve@example.com"), "200").line == "200 True"
+    assert only_message(harness.receive(INVITE), "201").line == "201 True"
+    assert only_message(harness.request("MESSAGE", "sip:eve@example.com"), "200").line == "200 True"
     assert harness.database.answer("SELECT calls FROM users", {}).rows[1] == [b"1"]
     assert harness.count("sipherd:sql_query_failures") == 0
     harness.database.away = True
-    refused = one(harness.request("MESSAGE", "sip:bob@example.com"), "200")
+    refused = only_message(harness.request("MESSAGE", "sip:bob@example.com"), "200")
     assert refused.line == "200 no database can be asked"
     assert harness.count("sipherd:sql_query_failures") == 1
 
 
 @pytest.mark.parametrize(("names", "shown"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())])
 def test_peer_names_come_from_tls_certificate(
-    kit: Make, names: bytes, shown: tuple[str, ...]
+    kit: KitFactory, names: bytes, shown: tuple[str, ...]
 ) -> None:
     harness = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
     source = address_with_transport(address("192.0.2.1:5061"), TLS, 7, names)
@@ -990,7 +990,7 @@ def test_peer_names_come_from_tls_certificate(
     assert answer.line == f"299 tls: {shown}"
 
 
-def test_capability_headers_appear_once_in_options_response(kit: Make) -> None:
+def test_capability_headers_appear_once_in_options_response(kit: KitFactory) -> None:
     """A header set by the policy replaces the default one (RFC 3261 §11.2)."""
     harness = kit("request.reply(200, headers=request.uri.user and 'ALLOW : OPTIONS\\r\\n')\n")
     for uri, is_own in (("sip:a@example.com", True), ("sip:example.com", False)):
@@ -1035,10 +1035,10 @@ def test_call_joining_profile_after_last_relay_leaves_it(
     assert [line[-2:] for line in harness.log if line.startswith("size")] == ["0}", "0}"]
 
 
-def test_await_gets_503_when_too_many_policies_are_suspended(kit: Make) -> None:
+def test_await_gets_503_when_too_many_policies_are_suspended(kit: KitFactory) -> None:
     harness = kit("await request.sleep(1)\nrequest.reply(200)\n")
     fill_pending_slots(harness.world.worker.pending_operations)
-    refused = one(harness.receive(INVITE), "503")
+    refused = only_message(harness.receive(INVITE), "503")
     assert refused.header("Retry-After") == "5"
 
 
@@ -1048,4 +1048,4 @@ def test_validate_dialog_returns_no_dialog_with_or_without_tracking(tmp_path, pr
     """Covers an initial request and an in-dialog request for an unknown call."""
     found = "request.validate_dialog().name, request.fix_route()"
     kit = with_policy(tmp_path, f"request.reply(299, str(({found})))", profiles=profiles)
-    assert one(kit.receive(INVITE.replace("p=q", to)), "299").line == "299 ('NO_DIALOG', False)"
+    assert only_message(kit.receive(INVITE.replace("p=q", to)), "299").line == "299 ('NO_DIALOG', False)"

@@ -12,7 +12,7 @@ from tests.support.calls.world import World, address
 ALICE = address("192.0.2.1:5060")
 
 
-async def to_two(request: Request) -> None:
+async def fork_to_two(request: Request) -> None:
     """Fork to two servers, with different next hops and headers."""
     target = target_for(
         b"sip:100@example.net", next_hop=b"sip:192.0.2.7", socket=b"192.0.2.101:5060"
@@ -25,7 +25,7 @@ async def to_two(request: Request) -> None:
 
 
 def test_each_target_has_its_own_next_hop_listener_and_headers(tmp_path: Path) -> None:
-    world = World(tmp_path, to_two, listeners=("192.0.2.100:5060", "192.0.2.101:5060"))
+    world = World(tmp_path, fork_to_two, listeners=("192.0.2.100:5060", "192.0.2.101:5060"))
     sent = world.deliver(
         ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE
     )

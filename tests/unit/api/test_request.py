@@ -15,7 +15,7 @@ from tests.support.calls.world import Sent, World, address
 BOB = address("192.0.2.2:5060")
 
 
-def seen(here: World, **options: str) -> Request:
+def policy_request(here: World, **options: str) -> Request:
     return Request(here.worker, request(**options), CALLER, 0)  # type: ignore[arg-type]
 
 
@@ -41,7 +41,7 @@ def test_response_is_sent_only_to_source_host(tmp_path):
 
 def test_only_first_final_response_is_sent(tmp_path):
     here = world(tmp_path)
-    asked = seen(here, headers="Record-Route: <sip:192.0.2.60;lr>|Timestamp: 54|Subject: x")
+    asked = policy_request(here, headers="Record-Route: <sip:192.0.2.60;lr>|Timestamp: 54|Subject: x")
     asked.reply(180)
     asked.reply(404, "Nobody", b"X-Why: because\r\n", b"a body")
     asked.reply(200)
@@ -55,7 +55,7 @@ def test_only_first_final_response_is_sent(tmp_path):
 
 
 def relayed(here: World, **options: str) -> tuple[int, list[Sent]]:
-    outcome = seen(here, **options).relay([target_for(b"sip:bob@192.0.2.2")])
+    outcome = policy_request(here, **options).relay([target_for(b"sip:bob@192.0.2.2")])
     return outcome.status, here.collect()
 
 
@@ -90,7 +90,7 @@ def test_full_worker_sends_503_before_creating_transaction(tmp_path):
 
 def test_relay_to_no_targets_yields_480(tmp_path):
     here = world(tmp_path)
-    assert seen(here).relay([]).status == 480
+    assert policy_request(here).relay([]).status == 480
     assert [datagram.message.status for datagram in here.collect()] == [100, 480]
 
 
@@ -107,10 +107,10 @@ def test_relay_to_no_targets_after_failed_relay_yields_480(tmp_path, options):
 
 def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
     here = world(tmp_path)
-    answered = seen(here)
+    answered = policy_request(here)
     answered.reply(404)
     assert answered.relay().status == 404
-    dropped = seen(here)
+    dropped = policy_request(here)
     dropped.drop()
     assert dropped.relay().status == 500
     dropped.reply(200)
@@ -118,7 +118,7 @@ def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
 
 
 def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
-    request = seen(world(tmp_path))
+    request = policy_request(world(tmp_path))
     first = request.relay([target_for(b"sip:bob@192.0.2.2")])
     second = request.relay([target_for(b"sip:bob@192.0.2.3")])
     assert first is second
@@ -131,7 +131,7 @@ def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
         raise BadMessage("Contact: no URI", 400)
 
     here = world(tmp_path)
-    seen(here).run(curious)
+    policy_request(here).run(curious)
     (sent,) = here.collect()
     assert sent.data.startswith(b"SIP/2.0 400 Contact: no URI\r\n")
     assert here.count("sipherd:policy_errors") == 0
@@ -193,7 +193,7 @@ def test_peer_names_lists_all_certificate_names(tmp_path):
     assert Request(world(tmp_path).worker, request(), source, 0).peer_names == ("a", "b", "c")
 
 
-TWO = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}}
+TWO_GATEWAYS = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}}
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ TWO = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n
     ],
 )
 def test_relay_to_options_control_failover(tmp_path, option, status, then):
-    kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO)
+    kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO_GATEWAYS)
     invite = kit.request("INVITE", "sip:1@example.com")[-1]
     sent = (kit.answer(invite, status) if status else []) + kit.advance(0.4)
     assert [str(datagram)[:22] for datagram in sent if datagram.line[:6] in ("INVITE", "CANCEL")][
@@ -217,7 +217,7 @@ def test_relay_to_options_control_failover(tmp_path, option, status, then):
 
 def test_routes_use_number_changed_by_policy(tmp_path):
     steps = "request.change_uri(user='2')\nawait request.relay_to(request.routes())"
-    kit = with_policy(tmp_path, steps, gateways=TWO, routes={"1": ["50"], "2": ["51"]})
+    kit = with_policy(tmp_path, steps, gateways=TWO_GATEWAYS, routes={"1": ["50"], "2": ["51"]})
     assert kit.request("INVITE", "sip:1@example.com")[-1].to.host == b"192.0.2.51"
 
 

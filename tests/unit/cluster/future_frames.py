@@ -8,8 +8,8 @@ from zlib import crc32
 from proxy.cluster.frames import FRAME_HEADER_BYTES, FRAME_HEADER_STRUCT, PROTOCOL_VERSION
 from proxy.cluster.messages import CHANGE_BATCH_HEADER_STRUCT, FrameKind
 
-MORE_HEADER = b"later fields"
-MORE = b"and what they mean, of any length"
+EXTRA_HEADER_BYTES = b"later fields"
+EXTRA_BYTES = b"and what they mean, of any length"
 LATER_KIND = 99
 
 
@@ -21,13 +21,13 @@ def with_extra_fields(data: bytes) -> bytes:
         body = body[: CHANGE_BATCH_HEADER_STRUCT.size] + longer_records(
             body, CHANGE_BATCH_HEADER_STRUCT.size
         )
-    body += MORE
+    body += EXTRA_BYTES
     fields[1] = PROTOCOL_VERSION + 1
-    fields[3] = FRAME_HEADER_BYTES + len(MORE_HEADER)
+    fields[3] = FRAME_HEADER_BYTES + len(EXTRA_HEADER_BYTES)
     fields[10] = len(body)
     fields[13] = crc32(body)
     head = FRAME_HEADER_STRUCT.pack(*fields)[: FRAME_HEADER_BYTES - 4]
-    return head + crc32(head).to_bytes(4, "little") + MORE_HEADER + body
+    return head + crc32(head).to_bytes(4, "little") + EXTRA_HEADER_BYTES + body
 
 
 def longer_records(body: bytes, at: int) -> bytes:
@@ -37,7 +37,7 @@ def longer_records(body: bytes, at: int) -> bytes:
     at += 4
     for _ in range(count):
         (length,) = struct.unpack_from("<I", body, at)
-        pieces += [struct.pack("<I", length + len(MORE)), body[at + 4 : at + length], MORE]
+        pieces += [struct.pack("<I", length + len(EXTRA_BYTES)), body[at + 4 : at + length], EXTRA_BYTES]
         at += length
     return b"".join(pieces)
 
@@ -50,6 +50,6 @@ def with_unknown_kind(data: bytes) -> bytes:
     return head + crc32(head).to_bytes(4, "little")
 
 
-def later(data: bytes) -> list[bytes]:
+def future_variants(data: bytes) -> list[bytes]:
     """Return the frames that a future version might send instead of `data`."""
     return [with_unknown_kind(data), with_extra_fields(data)]

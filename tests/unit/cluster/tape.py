@@ -29,24 +29,24 @@ from tests.support.cluster.simulated_store import (
     LOCATION,
     MemoryStore,
 )
-from tests.unit.cluster.future_frames import later
+from tests.unit.cluster.future_frames import future_variants
 
 PROGRAM_DIRECTORY = Path(__file__).parent / "streams"
-MARK = make_secret_fingerprint(b"a secret of the nodes", 1)
-BEATS = 3  # how many identical heartbeats are recorded
-ANSWERS = (FrameKind.WELCOME, FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END)
+SECRET_FINGERPRINT = make_secret_fingerprint(b"a secret of the nodes", 1)
+MAX_HEARTBEATS = 3  # how many identical heartbeats are recorded
+RESPONSE_KINDS = (FrameKind.WELCOME, FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END)
 
 
 class Recorder(ManualCluster):
     """A simulated cluster that records the frames node 1 sends to node 2."""
 
     def __init__(self) -> None:
-        self.kept: list[bytes] = []
-        super().__init__(secret_fingerprint=MARK, tables=tuple(CODECS))
+        self.recorded: list[bytes] = []
+        super().__init__(secret_fingerprint=SECRET_FINGERPRINT, tables=tuple(CODECS))
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
         if source == 1:
-            self.kept.append(data)
+            self.recorded.append(data)
         super().deliver(source, target, data)
 
     def commit(self, table: int, key: bytes, body: bytes) -> None:
@@ -111,10 +111,10 @@ def record() -> tuple[list[bytes], str]:
         cluster.replication.record_checksums.root_digest
         == pair.clusters[2].replication.record_checksums.root_digest
     )
-    return fewer_beats(pair.kept), result(pair.clusters[2])
+    return drop_surplus_heartbeats(pair.recorded), result(pair.clusters[2])
 
 
-def fewer_beats(frames: list[bytes]) -> list[bytes]:
+def drop_surplus_heartbeats(frames: list[bytes]) -> list[bytes]:
     """Return the frames without surplus heartbeats that differ only in their clocks."""
     kept: list[bytes] = []
     same: dict[bytes, int] = {}
@@ -122,7 +122,7 @@ def fewer_beats(frames: list[bytes]) -> list[bytes]:
         if data[3] == FrameKind.HEARTBEAT:
             said = decode(data).body[16:]  # skip the clock fields
             same[said] = same.get(said, 0) + 1
-            if same[said] > BEATS:
+            if same[said] > MAX_HEARTBEATS:
                 continue
         kept.append(data)
     return kept
@@ -143,12 +143,12 @@ class Player:
 
     def __init__(self) -> None:
         settings = ClusterProtocolSettings(
-            node=2, peers=(1,), tables=tuple(CODECS), tags=("vip",), secret_fingerprint=MARK
+            node=2, peers=(1,), tables=tuple(CODECS), tags=("vip",), secret_fingerprint=SECRET_FINGERPRINT
         )
         self.store = MemoryStore(1_000)
         self.cluster = Cluster(settings, self.store, HybridClock(), 1)
         self.now = 0
-        self.asked: dict[int, bytes] = {}  # request ID by frame kind
+        self.request_ids: dict[int, bytes] = {}  # request ID by frame kind
         self.beat = b""
         self.counted = 0
 
@@ -164,7 +164,7 @@ class Player:
                 self.beat = data
             elif data[3] == FrameKind.BYE:
                 self.beat = b""
-            self.cluster.on_frame(self.answering(data), self.now, WALL + self.now)
+            self.cluster.on_frame(self.with_current_request_id(data), self.now, WALL + self.now)
             self.counted = max(
                 self.counted,
                 self.cluster.cluster_wide_counts.cluster_total(
@@ -183,21 +183,21 @@ class Player:
         for _, _, data in self.cluster.drain_outbox():
             frame = decode(data)
             if frame.kind in (FrameKind.HELLO, FrameKind.SNAPSHOT_REQUEST):
-                self.asked[frame.kind] = frame.body[:8]
+                self.request_ids[frame.kind] = frame.body[:8]
 
     def is_due(self, data: bytes) -> bool:
         """Return True if the node is in a state to accept the frame."""
         if data[3] == FrameKind.WELCOME:
-            return FrameKind.HELLO in self.asked
+            return FrameKind.HELLO in self.request_ids
         if data[3] in (FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END):
-            return FrameKind.SNAPSHOT_REQUEST in self.asked
+            return FrameKind.SNAPSHOT_REQUEST in self.request_ids
         return data[3] != FrameKind.DATA or self.cluster.link_by_peer[1].receiver.accepts_changes
 
-    def answering(self, data: bytes) -> bytes:
+    def with_current_request_id(self, data: bytes) -> bytes:
         """Return the frame with its request ID replaced by that of the current request."""
-        if data[3] not in ANSWERS:
+        if data[3] not in RESPONSE_KINDS:
             return data
-        asked = self.asked[
+        asked = self.request_ids[
             FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SNAPSHOT_REQUEST
         ]
         at = int.from_bytes(data[4:6], "little")
@@ -228,4 +228,4 @@ if __name__ == "__main__":
     PROGRAM_DIRECTORY.mkdir(exist_ok=True)
     stream, outcome = record()
     save("version-1.txt", stream, outcome)
-    save("later-minor.txt", [each for data in stream for each in later(data)], outcome)
+    save("later-minor.txt", [each for data in stream for each in future_variants(data)], outcome)

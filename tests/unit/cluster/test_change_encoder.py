@@ -21,7 +21,7 @@ def key_of(number: int) -> bytes:
     return b"sip:gateway%d" % number
 
 
-def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
+def encoder_with(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
     """Return an encoder that has been given `states` in one iteration."""
     telling = ChangeEncoder(AntiEntropyDigests(), CODECS, set())
     take(telling, states, start)
@@ -61,7 +61,7 @@ def phone(version: int, call_id: bytes = b"c") -> bytes:
 def test_new_changes_are_encoded_in_order_and_logged():
     bodies = [encode_live_record(number, 1, b"state") for number in range(1, 5)]
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
-    telling = telling_of([*states, states[0], states[3]])
+    telling = encoder_with([*states, states[0], states[3]])
     notes = telling.finish_collecting_changes()
     assert encoded_records(telling) == states
     assert telling.change_count == 4
@@ -72,7 +72,7 @@ def test_new_changes_are_encoded_in_order_and_logged():
 
 
 def test_purged_record_is_not_replicated():
-    telling = telling_of([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
+    telling = encoder_with([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
     take(telling, [(DESTINATIONS, key_of(1), None)], 8)
     assert (telling.finish_collecting_changes(), telling.change_count, telling.batches) == (
         b"",
@@ -87,7 +87,7 @@ def test_batch_is_limited_to_batch_records():
         (DESTINATIONS, key_of(n), encode_live_record(n, 1, b""))
         for n in range(1, bounds.MAX_REPLICATION_BATCH_RECORDS + 2)
     ]
-    telling = telling_of(list(states))
+    telling = encoder_with(list(states))
     telling.finish_collecting_changes()
     ends = [batch[0] - telling.first_backlog_position for batch in telling.batches.values()]
     assert ends == [bounds.MAX_REPLICATION_BATCH_RECORDS, bounds.MAX_REPLICATION_BATCH_RECORDS + 1]
@@ -99,7 +99,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
     # two records fill a batch exactly
     large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - heads)
     states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
-    telling = telling_of(list(states))
+    telling = encoder_with(list(states))
     telling.finish_collecting_changes()
     assert [batch[3] for batch in telling.batches.values()] == [2, 2, 1]
     assert encoded_records(telling) == states
@@ -119,7 +119,7 @@ def test_disabled_table_advances_the_position_but_sends_no_records():
 
 def test_refresh_is_brief_once_its_strings_were_sent():
     alice = b"alice@example.com"
-    telling = telling_of([(LOCATION, alice, phone(5))])
+    telling = encoder_with([(LOCATION, alice, phone(5))])
     telling.finish_collecting_changes()
     assert [body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(telling)] == [
         False
@@ -165,7 +165,7 @@ def refresh(
     return record
 
 
-def reached(frames: list[Frame]) -> list[bool]:
+def delta_flags(frames: list[Frame]) -> list[bool]:
     """Return, for each record in the frames, whether it was in brief form."""
     return [
         body[0] == DELTA_RECORD_FORMAT_VERSION
@@ -174,15 +174,15 @@ def reached(frames: list[Frame]) -> list[bool]:
     ]
 
 
-def here(pair: ManualCluster, node: int) -> bytes:
+def stored_record(pair: ManualCluster, node: int) -> bytes:
     return pair.stores[node].records[LOCATION, ALICE]
 
 
 def test_a_refresh_is_brief(pair):
     for _ in range(3):
         record = refresh(pair)
-        assert here(pair, 2) == record
-    assert reached(pair.sent(FrameKind.DATA)) == [False, True, True]
+        assert stored_record(pair, 2) == record
+    assert delta_flags(pair.sent(FrameKind.DATA)) == [False, True, True]
     assert pair.clusters[1].outbox.counters["briefs"] == 2
     assert pair.clusters[2].outbox.counters["incomplete"] == 0
 
@@ -190,8 +190,8 @@ def test_a_refresh_is_brief(pair):
 def test_binding_with_changed_strings_is_sent_in_full(pair):
     refresh(pair)
     record = refresh(pair, call_id=b"d")
-    assert here(pair, 2) == record
-    assert reached(pair.sent(FrameKind.DATA)) == [False, False]
+    assert stored_record(pair, 2) == record
+    assert delta_flags(pair.sent(FrameKind.DATA)) == [False, False]
 
 
 def test_concurrent_registrations_of_one_aor_reach_all_nodes():
@@ -210,7 +210,7 @@ def test_concurrent_registrations_of_one_aor_reach_all_nodes():
     refresh(trio, 2)
     trio.run(100)
     for node in (1, 2, 3):
-        assert len(decode(here(trio, node))) == 2
+        assert len(decode(stored_record(trio, node))) == 2
 
 
 def test_peer_without_the_strings_gets_full_records(pair):
@@ -221,11 +221,11 @@ def test_peer_without_the_strings_gets_full_records(pair):
     record = refresh(pair)
     refresh(pair, user=BOB)  # it is not yet known what else the peer lacks
     pair.run(30)
-    assert here(pair, 2) == record
-    assert reached(pair.sent(FrameKind.DATA)) == [False, False, True, False, False]
+    assert stored_record(pair, 2) == record
+    assert delta_flags(pair.sent(FrameKind.DATA)) == [False, False, True, False, False]
     assert pair.clusters[2].outbox.counters["incomplete"] == 1
     refresh(pair)
-    assert reached(pair.sent(FrameKind.DATA))[5:] == [True]
+    assert delta_flags(pair.sent(FrameKind.DATA))[5:] == [True]
 
 
 def test_retransmitted_record_is_sent_in_full(pair):
@@ -235,13 +235,13 @@ def test_retransmitted_record_is_sent_in_full(pair):
     pair.frame_filter = lambda s, t, frame: True
     record = refresh(pair)
     pair.run(1_000)
-    assert here(pair, 2) == record
-    assert reached(pair.sent(FrameKind.DATA)) == [False, True, False]
+    assert stored_record(pair, 2) == record
+    assert delta_flags(pair.sent(FrameKind.DATA)) == [False, True, False]
     pair.frame_filter = lambda s, t, frame: frame.kind != FrameKind.DATA
     refresh(pair)
     pair.frame_filter = lambda s, t, frame: True
     pair.run(500, 50)
-    assert reached(pair.sent(FrameKind.DATA))[3:] == [False], "also when no peer requested it"
+    assert delta_flags(pair.sent(FrameKind.DATA))[3:] == [False], "also when no peer requested it"
 
 
 def test_unsynced_peer_gets_full_records(pair):
@@ -253,25 +253,25 @@ def test_unsynced_peer_gets_full_records(pair):
     pair.run(1_000)
     record = refresh(pair)
     pair.run(20)
-    assert here(pair, 2) == record
-    assert reached(pair.sent(FrameKind.DATA)) == [False, False]
+    assert stored_record(pair, 2) == record
+    assert delta_flags(pair.sent(FrameKind.DATA)) == [False, False]
 
 
 def test_record_last_changed_by_a_peer_is_sent_in_full(pair):
     """A third node may not have received the peer's change."""
     refresh(pair)
     refresh(pair, 2, call_id=b"d")
-    assert here(pair, 1) == here(pair, 2)
+    assert stored_record(pair, 1) == stored_record(pair, 2)
     record = refresh(pair, call_id=b"d")
-    assert here(pair, 2) == record
-    assert reached(pair.sent(FrameKind.DATA)) == [False, False, False]
+    assert stored_record(pair, 2) == record
+    assert delta_flags(pair.sent(FrameKind.DATA)) == [False, False, False]
 
 
 def test_brief_record_in_a_snapshot_is_rejected(pair):
     refresh(pair)
     link, cluster = pair.clusters[2].link_by_peer[1], pair.clusters[2]
     form = pair.stores[1].codecs[LOCATION]
-    whole = here(pair, 1)
+    whole = stored_record(pair, 1)
     brief = form.encode_delta(whole, form.hash_static_part(whole))
     assert (
         cluster.replication.apply_records(

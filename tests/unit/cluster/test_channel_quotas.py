@@ -29,23 +29,23 @@ from proxy.limits.bounds import MAX_GATEWAYS, MAX_SHARED_COUNTS_PER_FRAME
 from tests.support.cluster.manual_cluster import ManualCluster, deliver_all
 from tests.support.cluster.simulated_trunk import LIMITS, SimulatedQuotas
 
-MARK = b"of one secret..."
+SECRET_FINGERPRINT = b"of one secret..."
 NORTH = b"north"
 CHANNELS = LIMITS[NORTH]
-SOON = 1_000
-LEASE = ClusterTimers().quota_lease_ms
+SOON_MS = 1_000
+LEASE_MS = ClusterTimers().quota_lease_ms
 
 
 class Nodes(ManualCluster):
     """A simulated cluster in which every node has gateways with channel limits."""
 
     def __init__(self, nodes: int = 2) -> None:
-        super().__init__(nodes, secret_fingerprint=MARK)
+        super().__init__(nodes, secret_fingerprint=SECRET_FINGERPRINT)
         self.quotas = {number: SimulatedQuotas() for number in self.numbers}
         for number in self.numbers:
             self.boot(number)
 
-    def shares(self) -> list[int]:
+    def north_quotas(self) -> list[int]:
         return [self.quotas[number].quota_by_gateway.get(NORTH, 0) for number in self.clusters]
 
     def restart(self, number: int) -> None:
@@ -57,19 +57,19 @@ def lose(*kinds: FrameKind) -> Callable[[int, int, Frame], bool]:
     return lambda source, target, frame: frame.kind not in kinds
 
 
-def nothing(source: int, target: int, frame: Frame) -> bool:
+def drop_all(source: int, target: int, frame: Frame) -> bool:
     return False
 
 
 def test_lost_quota_assignments_are_retransmitted():
     cluster = Nodes()
     cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
-    cluster.run(SOON)
-    assert cluster.shares()[1] == 0
-    assert cluster.shares()[0] <= CHANNELS - CHANNELS // 2
+    cluster.run(SOON_MS)
+    assert cluster.north_quotas()[1] == 0
+    assert cluster.north_quotas()[0] <= CHANNELS - CHANNELS // 2
     cluster.frame_filter = deliver_all
-    cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == CHANNELS
+    cluster.run(2 * SOON_MS)
+    assert sum(cluster.north_quotas()) == CHANNELS
 
 
 @pytest.mark.parametrize("in_a_frame", [1, MAX_SHARED_COUNTS_PER_FRAME])
@@ -79,7 +79,7 @@ def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, m
     for places in cluster.quotas.values():
         places.limits = {NORTH: 3, b"south": 6}
     cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
-    cluster.run(SOON, 50)
+    cluster.run(SOON_MS, 50)
     cluster.frame_filter = deliver_all
     cluster.run(ClusterTimers().quota_report_interval_ms, 50)
     assert [each.quota_by_gateway for each in cluster.quotas.values()] == [
@@ -89,7 +89,7 @@ def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, m
 
 def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     cluster = Nodes()
-    cluster.run(SOON, 50)
+    cluster.run(SOON_MS, 50)
     entries = tuple(
         GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
     )
@@ -107,23 +107,23 @@ def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
 
 def test_bye_frame_of_a_later_version_also_frees_the_quota():
     cluster = Nodes()
-    cluster.run(SOON, 50)
+    cluster.run(SOON_MS, 50)
     del cluster.clusters[2]
     cluster.inject_frame(FrameKind.BYE, 2, 1, b"\1and later fields")
     cluster.run(100, 50)
-    assert cluster.shares() == [CHANNELS]
+    assert cluster.north_quotas() == [CHANNELS]
 
 
 def test_stale_quota_assignments_are_ignored():
     cluster = Nodes()
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     for number in (2, 1):
         cluster.quotas[number].calls.clear()
         for _ in range(20):
             cluster.quotas[number].call(NORTH)
             cluster.run(100)
         cluster.quotas[number].calls.clear()
-    shares = cluster.shares()
+    shares = cluster.north_quotas()
     orders = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
     said = [
         order.quota
@@ -133,21 +133,21 @@ def test_stale_quota_assignments_are_ignored():
     assert len({*said}) > 1
     for frame in orders:
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
-        assert cluster.shares() == shares
+        assert cluster.north_quotas() == shares
 
 
 def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     cluster = Nodes()
-    cluster.run(LEASE, 100)
-    cluster.frame_filter = nothing
-    cluster.run(LEASE - SOON, 100)
-    assert sum(cluster.shares()) == CHANNELS
-    cluster.run(3 * SOON, 100)
-    assert cluster.shares() == [CHANNELS, CHANNELS]
+    cluster.run(LEASE_MS, 100)
+    cluster.frame_filter = drop_all
+    cluster.run(LEASE_MS - SOON_MS, 100)
+    assert sum(cluster.north_quotas()) == CHANNELS
+    cluster.run(3 * SOON_MS, 100)
+    assert cluster.north_quotas() == [CHANNELS, CHANNELS]
     former = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
     cluster.frame_filter = deliver_all
-    cluster.run(3 * SOON)
-    shares = cluster.shares()
+    cluster.run(3 * SOON_MS)
+    shares = cluster.north_quotas()
     assert sum(shares) == CHANNELS
     for frame in former:
         allotting = QuotaAssignmentMessage.decode(frame.body)
@@ -157,26 +157,26 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
         )
         frame.body = allotting._replace(assignments=orders).encode()
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
-        assert cluster.shares() == shares, "outdated assignments are ignored"
+        assert cluster.north_quotas() == shares, "outdated assignments are ignored"
 
 
 def test_nodes_follow_one_leader_after_a_partition_heals():
     cluster = Nodes(3)
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     cluster.frame_filter = lambda source, target, frame: 1 not in (source, target)
-    cluster.run(LEASE + 3 * SOON, 100)
-    assert cluster.shares()[0] == sum(cluster.shares()[1:]) == CHANNELS
+    cluster.run(LEASE_MS + 3 * SOON_MS, 100)
+    assert cluster.north_quotas()[0] == sum(cluster.north_quotas()[1:]) == CHANNELS
     cluster.frame_filter = deliver_all
-    cluster.run(3 * SOON)
-    assert sum(cluster.shares()) == CHANNELS
+    cluster.run(3 * SOON_MS)
+    assert sum(cluster.north_quotas()) == CHANNELS
 
 
 def test_lowest_of_three_leaders_is_followed_at_once():
     cluster = Nodes(3)
-    cluster.frame_filter = nothing
-    cluster.run(2 * SOON, 100)
+    cluster.frame_filter = drop_all
+    cluster.run(2 * SOON_MS, 100)
     cluster.frame_filter = lose(FrameKind.QUOTA_REPORT)
-    cluster.run(SOON, 50)
+    cluster.run(SOON_MS, 50)
     third = cluster.clusters[3]
     for number in (2, 1):
         told = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
@@ -191,22 +191,22 @@ def test_lowest_of_three_leaders_is_followed_at_once():
 def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
     """This holds even if the node's leader is gone too."""
     cluster = Nodes(3)
-    cluster.run(SOON)
-    before = cluster.shares()[1]
+    cluster.run(SOON_MS)
+    before = cluster.north_quotas()[1]
     for gone in ({1}, {1, 3}):
         cluster.frame_filter = lambda source, target, frame, gone=gone: not gone & {source, target}
-        cluster.run(LEASE // 2 + 2 * SOON, 100)
-    assert cluster.shares()[1] == before
-    cluster.run(LEASE // 2, 100)
-    assert cluster.shares()[1] == CHANNELS
+        cluster.run(LEASE_MS // 2 + 2 * SOON_MS, 100)
+    assert cluster.north_quotas()[1] == before
+    cluster.run(LEASE_MS // 2, 100)
+    assert cluster.north_quotas()[1] == CHANNELS
 
 
 def test_quotas_of_several_unreachable_nodes_add_up():
     cluster = Nodes(3)
-    cluster.run(SOON, 50)
-    cluster.frame_filter = nothing
-    cluster.run(3 * SOON, 100)
-    assert sum(cluster.shares()) == CHANNELS
+    cluster.run(SOON_MS, 50)
+    cluster.frame_filter = drop_all
+    cluster.run(3 * SOON_MS, 100)
+    assert sum(cluster.north_quotas()) == CHANNELS
     assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
         3
     ].drain_log_events()
@@ -214,24 +214,24 @@ def test_quotas_of_several_unreachable_nodes_add_up():
 
 def test_calls_of_a_removed_leader_keep_their_channels():
     cluster = Nodes()
-    cluster.run(SOON, 50)
+    cluster.run(SOON_MS, 50)
     cluster.quotas[2].orphaned_calls[NORTH] = 2
     cluster.clusters[2].set_peers((), {})
-    cluster.run(SOON, 50)
-    assert cluster.shares()[1] == CHANNELS - 2
+    cluster.run(SOON_MS, 50)
+    assert cluster.north_quotas()[1] == CHANNELS - 2
 
 
 def test_calls_of_a_node_never_seen_keep_their_channels():
     cluster = Nodes()
     del cluster.clusters[2]
     cluster.quotas[1].orphaned_calls[NORTH] = 2
-    cluster.run(LEASE + SOON, 500)
-    assert cluster.shares() == [CHANNELS - 2]
+    cluster.run(LEASE_MS + SOON_MS, 500)
+    assert cluster.north_quotas() == [CHANNELS - 2]
 
 
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
-    cluster.run(SOON, 50)
+    cluster.run(SOON_MS, 50)
     session, places = cluster.clusters[2].quota_coordinator._quota_session_id, cluster.quotas[2]
     assert places.call(NORTH)
     cluster.inject_frame(
@@ -249,14 +249,14 @@ def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
 
 def test_report_of_the_latest_session_wins():
     cluster = Nodes()
-    cluster.run(SOON, 50)
+    cluster.run(SOON_MS, 50)
     for session, calls in ((9, 5), (8, 0)):
         entry = GatewayQuotaReport(
             NORTH, 90 - 10 * session, CHANNELS, ChannelDemand(calls, calls), 0
         )
         told = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
         cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, told.encode())
-        assert cluster.shares()[0] <= CHANNELS - 5
+        assert cluster.north_quotas()[0] <= CHANNELS - 5
     assert (
         cluster.clusters[1]
         .quota_coordinator.allocator.quota_state_by_peer[2]
@@ -267,68 +267,68 @@ def test_report_of_the_latest_session_wins():
 
 def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster = Nodes(3)
-    cluster.run(SOON)
-    shares = cluster.shares()
+    cluster.run(SOON_MS)
+    shares = cluster.north_quotas()
     session = cluster.clusters[2].quota_coordinator._quota_session_id
     orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
         body = QuotaAssignmentMessage(session - ago, orders).encode()
         frame = Frame(FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body)
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
-        assert (cluster.shares() != shares) == is_taken
+        assert (cluster.north_quotas() != shares) == is_taken
 
 
 def test_calls_left_by_a_dead_node_keep_their_channels():
     cluster = Nodes(3)
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     del cluster.clusters[1]
     for number, left in ((2, 1), (3, 2)):  # one node does not know yet that a call has ended
         cluster.quotas[number].orphaned_calls[NORTH] = left
-    cluster.run(LEASE + 3 * SOON, 100)
-    assert sum(cluster.shares()) == CHANNELS - 2
+    cluster.run(LEASE_MS + 3 * SOON_MS, 100)
+    assert sum(cluster.north_quotas()) == CHANNELS - 2
 
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_stopped_node_releases_its_quota_until_it_restarts(number):
     cluster = Nodes()
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     cluster.leave(number, idle=True)
-    cluster.run(SOON)
-    assert cluster.shares() == [CHANNELS]
+    cluster.run(SOON_MS)
+    assert cluster.north_quotas() == [CHANNELS]
     cluster.restart(number)
-    cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == CHANNELS
-    assert min(cluster.shares()) > 0
+    cluster.run(2 * SOON_MS)
+    assert sum(cluster.north_quotas()) == CHANNELS
+    assert min(cluster.north_quotas()) > 0
 
 
 def test_leaving_node_with_running_workers_keeps_its_quota():
     cluster = Nodes()
-    cluster.run(SOON)
-    shares = cluster.shares()
+    cluster.run(SOON_MS)
+    shares = cluster.north_quotas()
     cluster.leave(1, idle=False)
-    cluster.run(5 * SOON)
-    assert cluster.shares() == shares[1:]
+    cluster.run(5 * SOON_MS)
+    assert cluster.north_quotas() == shares[1:]
 
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_restarted_node_keeps_the_channels_of_its_calls(number):
     cluster = Nodes()
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     for _ in range(3):
         assert cluster.quotas[number].call(NORTH)
     cluster.restart(number)
     assert not cluster.quotas[number].call(NORTH), (
         "the restarted node does not know its peers' quotas yet"
     )
-    cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == CHANNELS
+    cluster.run(2 * SOON_MS)
+    assert sum(cluster.north_quotas()) == CHANNELS
     assert cluster.quotas[number].call(NORTH)
 
 
 def test_clusterer_restart_never_oversubscribes_the_gateway():
     """Workers keep using the previous quota until the new clusterer sets another."""
     cluster = Nodes()
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     for number in (2, 1):
         for _ in range(20):
             cluster.quotas[number].call(NORTH)
@@ -337,36 +337,36 @@ def test_clusterer_restart_never_oversubscribes_the_gateway():
         cluster.boot(number, keep_tables=True)
         for _ in range(200):
             cluster.run(10)
-            assert sum(cluster.shares()) <= CHANNELS
-    assert sum(cluster.shares()) == CHANNELS
+            assert sum(cluster.north_quotas()) <= CHANNELS
+    assert sum(cluster.north_quotas()) == CHANNELS
 
 
 def test_node_gets_no_quota_until_its_calls_are_known():
     cluster = Nodes()
     known = cluster.quotas[2].gateway_usage
     cluster.quotas[2].gateway_usage = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
-    cluster.run(SOON)
-    assert cluster.shares()[1] == 0
+    cluster.run(SOON_MS)
+    assert cluster.north_quotas()[1] == 0
     cluster.quotas[2].gateway_usage = known  # type: ignore[method-assign]
-    cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == CHANNELS
+    cluster.run(2 * SOON_MS)
+    assert sum(cluster.north_quotas()) == CHANNELS
 
 
 def test_quota_of_a_removed_node_is_redistributed():
     cluster = Nodes(3)
     cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     del cluster.clusters[3]
     for number in (1, 2):
         cluster.clusters[number].set_peers((3 - number,), {})
     cluster.frame_filter = deliver_all
-    cluster.run(2 * SOON)
-    assert sum(cluster.shares()) == CHANNELS
+    cluster.run(2 * SOON_MS)
+    assert sum(cluster.north_quotas()) == CHANNELS
 
 
 def test_leader_removed_and_readded_at_once_is_followed_again():
     cluster = Nodes()
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     follower = cluster.clusters[2]
     follower.set_peers((), {})
     follower.set_peers((1,), {})
@@ -376,27 +376,27 @@ def test_leader_removed_and_readded_at_once_is_followed_again():
     cluster.frame_filter = lose(FrameKind.QUOTA_REPORT)
     cluster.run(100)
     cluster.frame_filter = deliver_all
-    cluster.run(3 * SOON)
-    assert (follower.quota_coordinator.leader_node_id, sum(cluster.shares())) == (1, CHANNELS)
+    cluster.run(3 * SOON_MS)
+    assert (follower.quota_coordinator.leader_node_id, sum(cluster.north_quotas())) == (1, CHANNELS)
 
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_node_without_limited_gateways_does_not_block_the_others(number):
     cluster = Nodes()
     cluster.quotas[number].limits = {}
-    cluster.run(SOON)
-    assert cluster.shares() == [CHANNELS * (number == 2), CHANNELS * (number == 1)]
+    cluster.run(SOON_MS)
+    assert cluster.north_quotas() == [CHANNELS * (number == 2), CHANNELS * (number == 1)]
 
 
 @pytest.mark.parametrize(("alone", "part"), [(1, 3), (3, 2)])
 def test_isolated_node_starts_with_an_equal_share(alone, part):
     cluster = Nodes(3)
     cluster.clusters = {alone: cluster.clusters[alone]}
-    cluster.now = 10 * LEASE
+    cluster.now = 10 * LEASE_MS
     silence = ClusterTimers().peer_failure_timeout_ms
-    for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, CHANNELS)):
+    for ms, share in ((silence, 0), (100, part), (LEASE_MS - silence - 100, part), (100, CHANNELS)):
         cluster.run(ms, 100)  # its first tick comes after 100 ms
-        assert cluster.shares() == [share]
+        assert cluster.north_quotas() == [share]
 
 
 def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
@@ -469,10 +469,10 @@ def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
 
 def test_lowest_configured_limit_applies():
     cluster = Nodes()
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     cluster.quotas[2].limits = {**LIMITS, NORTH: 4}
-    cluster.run(SOON)
-    assert sum(cluster.shares()) == 4
+    cluster.run(SOON_MS)
+    assert sum(cluster.north_quotas()) == 4
 
 
 @pytest.mark.parametrize("number", [1, 2])
@@ -480,7 +480,7 @@ def test_node_without_gateways_takes_no_part(number):
     cluster = Nodes()
     unused = cluster.quotas.pop(number)
     cluster.boot(number)
-    cluster.run(SOON)
+    cluster.run(SOON_MS)
     assert cluster.quotas[3 - number].quota_by_gateway[NORTH] == CHANNELS
     assert not unused.quota_by_gateway
     assert not cluster.clusters[number].outbox.counters["unknown_frames"]

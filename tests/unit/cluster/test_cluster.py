@@ -120,7 +120,7 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     assert joiner.anti_entropy.is_synced()
 
 
-def lose_some(trio: ManualCluster) -> None:
+def drop_every_third(trio: ManualCluster) -> None:
     """Drop every third snapshot frame."""
     turns = itertools.cycle((True, True, False))
     kinds = FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END
@@ -137,7 +137,7 @@ def lose_some(trio: ManualCluster) -> None:
             trio.clusters[each].set_peers((4 - donor,), {}) for each in (donor, 2)
         ],
         lambda trio, donor: trio.boot(2),
-        lambda trio, donor: lose_some(trio),
+        lambda trio, donor: drop_every_third(trio),
     ],
     ids=[
         "donor restarts",

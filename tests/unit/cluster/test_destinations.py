@@ -44,7 +44,7 @@ class Side:
         self.table = DestinationHealthTable.create(str(directory / f"{number}.table"), 64)
         self.ring = ChangeRing.create(None, 256)
         self.table.enable_change_log(self.ring, GATEWAY_STATES)
-        self.known = GatewayStateStore(self.table, number, HybridClock())
+        self.states = GatewayStateStore(self.table, number, HybridClock())
         self.store = ReplicatedTableStore(self.ring, [GatewayStateAdapter(self.table)])
 
     def replicate_to(self, other: Side) -> int:
@@ -70,10 +70,10 @@ def pair(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
 
 def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
     one, _ = pair
-    assert one.known.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) is None
-    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
-    assert not one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW + 1)
-    found = one.known.get(RECORD_KIND_GATEWAY_HEALTH, NORTH)
+    assert one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) is None
+    assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    assert not one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW + 1)
+    found = one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH)
     assert found is not None
     assert (found.gateway_or_node_key, found.payload, found.writer_node) == (
         (b"berlin", b"north"),
@@ -81,10 +81,10 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
         1,
     )
     assert found.written_at_ms == NOW
-    assert list(one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)) == [found]
+    assert list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)) == [found]
     assert (
-        list(one.known.records_of_kind(RECORD_KIND_ADMIN_STATE))
-        == list(one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH[:-1]))
+        list(one.states.records_of_kind(RECORD_KIND_ADMIN_STATE))
+        == list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH[:-1]))
         == []
     )
     assert not one.table.scan_expired(2**32 - 1, 0, 99)[0]
@@ -93,17 +93,17 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
 
 def test_last_writer_wins_on_both_nodes(pair):
     one, two = pair
-    one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
-    two.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW + 5)
+    one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    two.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW + 5)
     assert one.replicate_to(two) == 0
     assert two.replicate_to(one) == 1
-    assert one.known.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) == two.known.get(
+    assert one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) == two.states.get(
         RECORD_KIND_GATEWAY_HEALTH, NORTH
     )
     # the clock is behind
-    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW - 60_000)
+    assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW - 60_000)
     assert one.replicate_to(two) == 1
-    assert [each.payload for each in two.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
+    assert [each.payload for each in two.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
         DOWN
     ]
 
@@ -113,41 +113,41 @@ def test_write_is_retried_after_a_concurrent_write(pair):
 
     class Slow:
         def next_version(self, now_ms: int, floor: int) -> int:
-            one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
+            one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
             return floor + 1
 
     assert GatewayStateStore(one.table, 1, Slow()).write_state(
         RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW
     )  # type: ignore[arg-type]
-    assert [each.payload for each in one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
+    assert [each.payload for each in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
         DOWN
     ]
 
 
 def test_each_site_has_its_own_gateway_state(pair):
     one, two = pair
-    one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
-    two.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"munich\0north", UP, NOW + 5)
+    one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    two.states.write_state(RECORD_KIND_GATEWAY_HEALTH, b"munich\0north", UP, NOW + 5)
     one.replicate_to(two)
     two.replicate_to(one)
     found = {
         each.gateway_or_node_key[0]: each.payload
-        for each in one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+        for each in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
     }
     assert found == {b"berlin": DOWN, b"munich": UP}
 
 
 def test_removed_state_is_not_resurrected(pair):
     one, two = pair
-    one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
+    one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
     late = one.table.read_with_commit_stamp(state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH))[0]
     one.replicate_to(two)
-    assert two.known.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 1)
-    assert not two.known.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 2)
+    assert two.states.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 1)
+    assert not two.states.remove_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, NOW + 2)
     two.replicate_to(one)
     assert (
-        list(one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
-        == list(two.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
+        list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
+        == list(two.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH))
         == []
     )
     assert late is not None
@@ -172,16 +172,16 @@ def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
     monkeypatch.setattr("proxy.cluster.destinations.RECORDS_PER_TABLE_SCAN", 2)
     (one, _), names = pair, [b"%02d" % number for number in range(40)]
     for name in names:
-        one.known.write_state(RECORD_KIND_ADMIN_STATE, name, UP, NOW)
+        one.states.write_state(RECORD_KIND_ADMIN_STATE, name, UP, NOW)
     assert (
         sorted(
             each.gateway_or_node_key[0]
-            for each in one.known.records_of_kind(RECORD_KIND_ADMIN_STATE)
+            for each in one.states.records_of_kind(RECORD_KIND_ADMIN_STATE)
         )
         == names
     )
     for name in names:
-        one.known.remove_state(RECORD_KIND_ADMIN_STATE, name, NOW)
+        one.states.remove_state(RECORD_KIND_ADMIN_STATE, name, NOW)
     assert (sweep_tombstones(one.table, 2**32 - 1, 2**64 - 1), one.table.count) == (40, 0)
 
 
@@ -190,20 +190,20 @@ def test_corrupt_record_is_treated_as_absent(pair):
     key = state_record_key(RECORD_KIND_GATEWAY_HEALTH, NORTH)
     assert decode_state_record(key, b"garbage") is None
     one.table.commit(key, 0, b"garbage", 0, 1)
-    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
+    assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, UP, NOW)
 
 
 def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
-    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, b"r" * 1_000, NOW)
-    (found,) = one.known.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+    assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, b"r" * 1_000, NOW)
+    (found,) = one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
     assert len(found.gateway_or_node_key[0]) == bounds.MAX_GATEWAY_URI_BYTES
     assert len(found.payload) == bounds.MAX_GATEWAY_DOWN_REASON_BYTES
 
     def fill() -> None:
         for number in range(1_000):
-            one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"%d" % number, UP, NOW)
+            one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, b"%d" % number, UP, NOW)
 
     with pytest.raises(TableFull):
         fill()
-    assert one.known.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, DOWN, NOW)
+    assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, DOWN, NOW)

@@ -25,7 +25,7 @@ def test_key_hash_matches_the_fnv1a_test_vectors():
     assert fnv1a(b"foobar", 0) == fnv1a_slice(b"<foobar>", 1, 7, 0) == 0x85944171F73967E8
 
 
-def summed(changes: list[tuple[int, bytes, int, int]]) -> AntiEntropyDigests:
+def digests_of(changes: list[tuple[int, bytes, int, int]]) -> AntiEntropyDigests:
     made = AntiEntropyDigests()
     for change in changes:
         made.update_record(*change)
@@ -35,8 +35,8 @@ def summed(changes: list[tuple[int, bytes, int, int]]) -> AntiEntropyDigests:
 @given(CHANGES)
 def test_digests_depend_only_on_the_current_records(changes):
     last = {(table, key): (table, key, live, dead) for table, key, live, dead in changes}
-    walked = summed(changes)
-    direct = summed(list(last.values())[::-1])
+    walked = digests_of(changes)
+    direct = digests_of(list(last.values())[::-1])
     assert walked.bucket_checksums == direct.bucket_checksums
     assert (
         walked.root_digest == direct.root_digest == sum(array("Q", walked.bucket_checksums)) % 2**64
@@ -124,7 +124,7 @@ def test_table_id_does_not_collide_with_the_first_key_byte():
 
 
 def test_clear_resets_all_digests():
-    made = summed([(1, b"a", 5, 6)])
+    made = digests_of([(1, b"a", 5, 6)])
     made.clear()
     assert (
         made.root_digest,

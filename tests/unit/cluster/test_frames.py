@@ -55,7 +55,7 @@ def values(frame: Frame) -> list[object]:
     return [getattr(frame, name) for name in FIELDS]
 
 
-def sealed(data: bytearray) -> bytes:
+def with_checksum(data: bytearray) -> bytes:
     """Return the frame with its header checksum recomputed."""
     pack_into("<I", data, 40, crc32(data[:40]))
     return bytes(data)
@@ -106,7 +106,7 @@ def test_a_longer_header_of_a_later_version_is_skipped():
     data = bytearray(encode(Frame(3, 1, 1, 2, 9, 17, b"body")))
     data[2] = 2
     data[4] = FRAME_HEADER_BYTES + 8
-    later = sealed(data)
+    later = with_checksum(data)
     assert (
         decode(later[:FRAME_HEADER_BYTES] + b"12345678" + later[FRAME_HEADER_BYTES:]).body
         == b"body"

@@ -12,7 +12,7 @@ from proxy.cluster.backlog import ReplicationBacklog, encode_backlog_entry
 from proxy.cluster.link import LINK_TRANSITIONS, LinkEvent, LinkReceiver, LinkSender, LinkState
 from proxy.cluster.settings import ClusterTimers
 
-PACE = ClusterTimers()
+TIMERS = ClusterTimers()
 
 
 def test_state_table_covers_every_state_and_event():
@@ -72,14 +72,14 @@ def test_batch_is_classified_as_next_duplicate_or_early(after, upto, verdict):
     assert following.check_batch_order(after, upto) == verdict
 
 
-def started(window: int = 2) -> LinkSender:
-    sending = LinkSender(PACE, window)
+def started_sender(window: int = 2) -> LinkSender:
+    sending = LinkSender(TIMERS, window)
     sending.start_sending(0, 0)
     return sending
 
 
 def test_window_limits_frames_in_flight():
-    sending = started()
+    sending = started_sender()
     sending.on_frame_sent(1, 0)
     sending.on_frame_sent(3, 0)
     assert not sending.may_send(9)
@@ -92,10 +92,10 @@ def test_window_limits_frames_in_flight():
 
 
 def test_unacknowledged_frames_are_resent_with_backoff():
-    sending = started()
+    sending = started_sender()
     sending.on_frame_sent(1, 100)
-    assert not sending.check_retransmit_timeout(100 + PACE.retransmit_timeout_ms - 1)
-    now = 100 + PACE.retransmit_timeout_ms
+    assert not sending.check_retransmit_timeout(100 + TIMERS.retransmit_timeout_ms - 1)
+    now = 100 + TIMERS.retransmit_timeout_ms
     waits = []
     for _ in range(6):
         assert sending.check_retransmit_timeout(now)
@@ -105,16 +105,16 @@ def test_unacknowledged_frames_are_resent_with_backoff():
         now += sending.retransmit_timeout_ms
     assert waits == [800, 1600, 2000, 2000, 2000, 2000]
     sending.on_ack(1, 2, False, now)
-    assert sending.retransmit_timeout_ms == PACE.retransmit_timeout_ms
+    assert sending.retransmit_timeout_ms == TIMERS.retransmit_timeout_ms
     assert not sending.check_retransmit_timeout(now + 10**6)
 
 
 def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
-    sending = started(4)
+    sending = started_sender(4)
     assert sending.ack_wait_ms(50) == 0
     sending.on_frame_sent(1, 100)
-    sending.on_frame_sent(2, 90 + PACE.retransmit_timeout_ms)
-    assert sending.check_retransmit_timeout(100 + PACE.retransmit_timeout_ms)
+    sending.on_frame_sent(2, 90 + TIMERS.retransmit_timeout_ms)
+    assert sending.check_retransmit_timeout(100 + TIMERS.retransmit_timeout_ms)
     assert sending.ack_wait_ms(1_000) == 900
     sending.on_ack(1, 4, False, 1_100)
     assert sending.ack_wait_ms(1_110) == 10
@@ -129,11 +129,11 @@ def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
 
 
 def test_begin_resets_all_sending_state():
-    known, new = started(), started()
+    known, new = started_sender(), started_sender()
     known.on_frame_sent(1, 0)
     known.on_ack(1, 2, True, 5)
     known.on_frame_sent(3, 6)
-    assert known.check_retransmit_timeout(6 + PACE.retransmit_timeout_ms)
+    assert known.check_retransmit_timeout(6 + TIMERS.retransmit_timeout_ms)
     for link_sender in (known, new):
         link_sender.start_sending(7, 900)
     assert vars(known) == vars(new)
@@ -146,18 +146,18 @@ def test_begin_resets_all_sending_state():
 
 
 def test_late_ack_cancels_a_pending_retransmission():
-    sending = started(4)
+    sending = started_sender(4)
     for upto in (1, 2, 3):
         sending.on_frame_sent(upto, 0)
-    sending.on_ack(1, 4, False, PACE.retransmit_timeout_ms - 1)
-    assert not sending.check_retransmit_timeout(PACE.retransmit_timeout_ms), "an ACK has arrived"
+    sending.on_ack(1, 4, False, TIMERS.retransmit_timeout_ms - 1)
+    assert not sending.check_retransmit_timeout(TIMERS.retransmit_timeout_ms), "an ACK has arrived"
     assert sending.rewind_for_retransmit(1, 2_000)
     sending.on_ack(3, 4, True, 2_001)
     assert not sending.may_send(3)
 
 
 def test_repeated_nacks_rewind_only_once():
-    sending = started()
+    sending = started_sender()
     sending.on_frame_sent(4, 1000)
     assert sending.rewind_for_retransmit(0, 1000)
     sending.on_frame_sent(4, 1000)
@@ -168,7 +168,7 @@ def test_repeated_nacks_rewind_only_once():
 
 
 def test_an_old_acknowledgement_changes_nothing():
-    sending = started()
+    sending = started_sender()
     sending.on_frame_sent(4, 0)
     sending.on_ack(4, 2, True, 1)
     sending.on_ack(2, 2, True, 2)

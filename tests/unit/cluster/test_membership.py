@@ -19,11 +19,11 @@ from proxy.limits.bounds import (
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 
 
-def beat(*neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True) -> ClusterHeartbeat:
+def heartbeat(*neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True) -> ClusterHeartbeat:
     return ClusterHeartbeat(wall, 0, 0, 0, True, False, 0, enabled, neighbours, ())
 
 
-def members(rerouting: bool = True) -> Membership:
+def new_membership(rerouting: bool = True) -> Membership:
     return Membership(1, (4, 3, 2), 1500, rerouting)
 
 
@@ -55,8 +55,8 @@ def test_invalid_cluster_settings_are_reported(settings, said):
 
 
 def test_peer_times_out_without_heartbeats():
-    known = members()
-    known.on_heartbeat(2, beat((1, True)), 1000, 0)
+    known = new_membership()
+    known.on_heartbeat(2, heartbeat((1, True)), 1000, 0)
     known.set_peers((2, 3), {3: 9})
     assert known.is_peer_alive(2, 2499)
     assert not known.is_peer_alive(2, 2500)
@@ -64,30 +64,30 @@ def test_peer_times_out_without_heartbeats():
 
 
 def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
-    known = members()
-    known.on_heartbeat(4, beat((1, True), (2, True)), 0, 0)
-    known.on_heartbeat(3, beat((1, True), (2, True)), 0, 0)
+    known = new_membership()
+    known.on_heartbeat(4, heartbeat((1, True), (2, True)), 0, 0)
+    known.on_heartbeat(3, heartbeat((1, True), (2, True)), 0, 0)
     assert known.next_hop_node_id(2, 0) == 3
     for priority, hop in ((49, 4), (51, 3)):  # the others have 50
         known.set_peers((2, 3, 4), {4: priority})
         assert known.next_hop_node_id(2, 0) == hop
-    known.on_heartbeat(3, beat((1, True), (2, False)), 0, 0)
+    known.on_heartbeat(3, heartbeat((1, True), (2, False)), 0, 0)
     assert known.next_hop_node_id(2, 0) == 4
     assert known.next_hop_node_id(2, 1500) == NO_NEXT_HOP
     assert known.next_hop_node_id(9, 0) == NO_NEXT_HOP
 
 
 def test_without_rerouting_only_direct_links_are_used():
-    known = members(rerouting=False)
-    known.on_heartbeat(3, beat((1, True), (2, True)), 0, 0)
+    known = new_membership(rerouting=False)
+    known.on_heartbeat(3, heartbeat((1, True), (2, True)), 0, 0)
     assert known.next_hop_node_id(2, 0) == NO_NEXT_HOP
     assert known.next_hop_node_id(3, 0) == 3
 
 
 def test_clock_offsets_of_peers_are_tracked():
-    known = members()
-    known.on_heartbeat(2, beat(wall=5_000), 0, 8_000)
-    known.on_heartbeat(3, beat(wall=8_100), 0, 8_000)
+    known = new_membership()
+    known.on_heartbeat(2, heartbeat(wall=5_000), 0, 8_000)
+    known.on_heartbeat(3, heartbeat(wall=8_100), 0, 8_000)
     assert known.peers[2].clock_offset_ms == -3_000
     assert (known.worst_clock_offset_ms(3), known.worst_clock_offset_ms(77)) == (100, 3_000)
     assert [known.allowed_clock_lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]

@@ -14,7 +14,7 @@ from proxy.cluster.merge import (
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.versions.record_codec import merge_peer_record
 
-FORM = LastWriterWinsCodec()
+CODEC = LastWriterWinsCodec()
 VERSIONS = st.integers(1, 5)  # few values, so that they collide
 BODIES = st.one_of(
     st.builds(
@@ -26,29 +26,29 @@ BODIES = st.one_of(
 
 @given(BODIES, BODIES)
 def test_merge_is_commutative(a, b):
-    assert FORM.merge(a, b) == FORM.merge(b, a)
+    assert CODEC.merge(a, b) == CODEC.merge(b, a)
 
 
 @given(BODIES, BODIES, BODIES)
 def test_merge_is_associative(a, b, c):
-    assert FORM.merge(FORM.merge(a, b), c) == FORM.merge(a, FORM.merge(b, c))
+    assert CODEC.merge(CODEC.merge(a, b), c) == CODEC.merge(a, CODEC.merge(b, c))
 
 
 @given(BODIES, BODIES)
 def test_merge_is_idempotent(a, b):
-    assert FORM.merge(a, bytes(bytearray(a))) is a
-    once = FORM.merge(a, b)
-    assert FORM.merge(once, b) is once
-    assert FORM.merge(once, a) is once
+    assert CODEC.merge(a, bytes(bytearray(a))) is a
+    once = CODEC.merge(a, b)
+    assert CODEC.merge(once, b) is once
+    assert CODEC.merge(once, a) is once
 
 
 @given(BODIES, BODIES)
 def test_newer_version_changes_the_stamps(a, b):
-    assert FORM.is_valid_body(a)
-    merged = FORM.merge(a, b)
-    assert FORM.highest_version(merged) == max(FORM.highest_version(a), FORM.highest_version(b))
-    if FORM.highest_version(a) != FORM.highest_version(b):
-        assert FORM.fingerprints(a) != FORM.fingerprints(b)
+    assert CODEC.is_valid_body(a)
+    merged = CODEC.merge(a, b)
+    assert CODEC.highest_version(merged) == max(CODEC.highest_version(a), CODEC.highest_version(b))
+    if CODEC.highest_version(a) != CODEC.highest_version(b):
+        assert CODEC.fingerprints(a) != CODEC.fingerprints(b)
 
 
 def test_merge_orders_by_version_origin_tombstone_then_bytes():
@@ -59,13 +59,13 @@ def test_merge_orders_by_version_origin_tombstone_then_bytes():
         encode_tombstone(1, 256),
     ]
     for loser, winner in pairwise([*rising, encode_live_record(256, 1, b"")]):
-        assert FORM.merge(loser, winner) == winner
+        assert CODEC.merge(loser, winner) == winner
 
 
 def test_tombstone_has_a_dead_stamp_and_no_payload():
-    live, dead = FORM.fingerprints(encode_live_record(7, 1, b"x"))
+    live, dead = CODEC.fingerprints(encode_live_record(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
-    live, dead = FORM.fingerprints(encode_tombstone(7, 1))
+    live, dead = CODEC.fingerprints(encode_tombstone(7, 1))
     assert (live, dead != 0) == (0, True)
     assert extract_record_payload(encode_live_record(7, 1, b"x")) == b"x"
     assert extract_record_payload(encode_tombstone(7, 1)) is None
@@ -79,33 +79,33 @@ def test_malformed_bodies_are_rejected():
         encode_live_record(1, 0, b""),
         encode_tombstone(1, 1) + b"x",
     ):
-        assert not FORM.is_valid_body(body)
+        assert not CODEC.is_valid_body(body)
 
 
 def test_replica_expires_after_its_grace_period():
     body = encode_live_record(7, 1, b"x", expires=100)
-    assert FORM.remove_expired_parts(body, 1, 99, 5, 0) is body
-    assert FORM.remove_expired_parts(body, 1, 100, 5, 0) is None
-    assert FORM.remove_expired_parts(body, 2, 104, 5, 0) is body
-    assert FORM.remove_expired_parts(body, 2, 105, 5, 0) is None
-    assert FORM.remove_expired_parts(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
+    assert CODEC.remove_expired_parts(body, 1, 99, 5, 0) is body
+    assert CODEC.remove_expired_parts(body, 1, 100, 5, 0) is None
+    assert CODEC.remove_expired_parts(body, 2, 104, 5, 0) is body
+    assert CODEC.remove_expired_parts(body, 2, 105, 5, 0) is None
+    assert CODEC.remove_expired_parts(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
 
 
 def test_old_tombstone_is_pruned():
     body = encode_tombstone(7, 1)
-    assert FORM.remove_expired_parts(body, 1, 10**9, 0, 7) is body
-    assert FORM.remove_expired_parts(body, 1, 10**9, 0, 8) is None
+    assert CODEC.remove_expired_parts(body, 1, 10**9, 0, 7) is body
+    assert CODEC.remove_expired_parts(body, 1, 10**9, 0, 8) is None
 
 
 def test_expired_record_is_not_inserted_but_replaces_an_older_one():
     horizon = ExpiryCutoffs(2, 200, 5, 0)
     over = encode_live_record(7, 1, b"short", expires=100)
-    assert merge_peer_record(FORM, None, over, horizon) is None
+    assert merge_peer_record(CODEC, None, over, horizon) is None
     assert (
-        merge_peer_record(FORM, encode_live_record(6, 1, b"long", expires=900), over, horizon)
+        merge_peer_record(CODEC, encode_live_record(6, 1, b"long", expires=900), over, horizon)
         == over
     )
     assert (
-        merge_peer_record(FORM, over, encode_live_record(6, 1, b"long", expires=900), horizon)
+        merge_peer_record(CODEC, over, encode_live_record(6, 1, b"long", expires=900), horizon)
         is None
     )

@@ -21,7 +21,7 @@ from proxy.cluster.settings import make_secret_fingerprint
 from proxy.errors import BadClusterFrame
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS
-from tests.unit.cluster.future_frames import LATER_KIND, MORE, later, with_extra_fields
+from tests.unit.cluster.future_frames import LATER_KIND, EXTRA_BYTES, future_variants, with_extra_fields
 from tests.unit.cluster.tape import Player, load, result
 
 
@@ -50,7 +50,7 @@ def state_of(pair: ManualCluster) -> list[object]:
     ]
 
 
-def hostile(pair: ManualCluster) -> list[Frame]:
+def hostile_frames(pair: ManualCluster) -> list[Frame]:
     epoch = pair.epochs[1]
     good = (DESTINATIONS, b"key", b"\x01" + bytes(7) + b"\x01" + bytes(7))
 
@@ -111,7 +111,7 @@ def test_hostile_frames_change_nothing(pair, index):
     before = state_of(pair)
     cluster = pair.clusters[2]
     counted = sum(cluster.outbox.counters.values())
-    cluster.on_frame(encode(hostile(pair)[index]), pair.now, WALL + pair.now)
+    cluster.on_frame(encode(hostile_frames(pair)[index]), pair.now, WALL + pair.now)
     assert state_of(pair) == before
     refused = sum(cluster.outbox.counters.values()) - counted
     assert refused == (0 if index in (5, 6, 7, 8, 11) else 1)
@@ -120,7 +120,7 @@ def test_hostile_frames_change_nothing(pair, index):
 # -- Nodes with different [node] secrets could not continue each other's calls --------------------
 
 
-def with_marks(first: bytes, second: bytes) -> ManualCluster:
+def pair_with_fingerprints(first: bytes, second: bytes) -> ManualCluster:
     """Return two nodes started with the given secret fingerprints."""
     pair = ManualCluster(secret_fingerprint=first)
     pair.settings = {"secret_fingerprint": second}
@@ -129,7 +129,7 @@ def with_marks(first: bytes, second: bytes) -> ManualCluster:
 
 
 def test_nodes_with_different_secrets_do_not_sync_and_report_it():
-    pair = with_marks(make_secret_fingerprint(b"one", 1), make_secret_fingerprint(b"another", 1))
+    pair = pair_with_fingerprints(make_secret_fingerprint(b"one", 1), make_secret_fingerprint(b"another", 1))
     pair.put(1, b"call")
     pair.run(125_000, 50)
     for number, peer in ((1, 2), (2, 1)):
@@ -158,7 +158,7 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
 @pytest.mark.parametrize("first", [b"", make_secret_fingerprint(b"one", 1)])
 @pytest.mark.parametrize("second", [b"", make_secret_fingerprint(b"one", 1)])
 def test_earlier_version_needs_no_secret_fingerprint(first, second):
-    pair = with_marks(first, second)
+    pair = pair_with_fingerprints(first, second)
     pair.put(1, b"call")
     pair.run(8_000)
     assert pair.has_record(2, b"call")
@@ -179,7 +179,7 @@ class Upgrade(ManualCluster):
     """A cluster whose node 1 runs a newer version and sends longer and unknown frames."""
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
-        for each in later(data) if source == 1 else [data]:
+        for each in future_variants(data) if source == 1 else [data]:
             super().deliver(source, target, each)
 
 
@@ -235,7 +235,7 @@ def test_frame_of_a_later_version_is_decoded():
         3,
         4,
     )
-    assert read.body == b"body" + MORE
+    assert read.body == b"body" + EXTRA_BYTES
 
 
 def test_frame_version_zero_is_rejected():

@@ -13,25 +13,25 @@ from tests.support.cluster.manual_cluster import ManualCluster
 STEP_MS = 50
 
 
-class Slow(ManualCluster):
+class SlowCluster(ManualCluster):
     """Seed nodes with a fixed delay on every frame, as on an overloaded machine."""
 
-    def __init__(self, nodes: int, way_ms: int) -> None:
+    def __init__(self, nodes: int, delay_ms: int) -> None:
         super().__init__(nodes, timers=ClusterTimers(seed_fallback_delay_ms=0))
         for number in self.numbers:
             self.boot(number, seed=True)
-        self.way_ms = way_ms
-        self.under_way: deque[tuple[int, int, int, bytes]] = deque()
+        self.delay_ms = delay_ms
+        self.in_flight: deque[tuple[int, int, int, bytes]] = deque()
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
-        self.under_way.append((self.now + self.way_ms, source, target, data))
+        self.in_flight.append((self.now + self.delay_ms, source, target, data))
 
     def step(self) -> None:
         self.run(STEP_MS, STEP_MS)
-        while self.under_way and self.under_way[0][0] <= self.now:
-            super().deliver(*self.under_way.popleft()[1:])
+        while self.in_flight and self.in_flight[0][0] <= self.now:
+            super().deliver(*self.in_flight.popleft()[1:])
 
-    def standings(self) -> set[str]:
+    def peer_statuses(self) -> set[str]:
         clusters = self.clusters.values()
         return {
             describe_peer_status(cluster, link, self.now)
@@ -44,13 +44,13 @@ class Slow(ManualCluster):
 @pytest.mark.parametrize("count", [2, 4])
 @pytest.mark.parametrize("writes_ms", [0, 5_000])
 def test_nodes_sync_although_each_welcome_arrives_after_the_next_hello(count, way_ms, writes_ms):
-    nodes = Slow(count, way_ms)
+    nodes = SlowCluster(count, way_ms)
     while nodes.now < writes_ms:
         nodes.put(1 + nodes.now // STEP_MS % count, b"call%d" % nodes.now)
         nodes.step()
-    while nodes.standings() != {UP_TO_DATE_TEXT} and nodes.now < ClusterTimers().resync_interval_ms:
+    while nodes.peer_statuses() != {UP_TO_DATE_TEXT} and nodes.now < ClusterTimers().resync_interval_ms:
         nodes.step()
-    assert nodes.standings() == {UP_TO_DATE_TEXT}
+    assert nodes.peer_statuses() == {UP_TO_DATE_TEXT}
     for _ in range(2 * way_ms // STEP_MS):
         nodes.step()
     for number in nodes.numbers:

@@ -64,22 +64,22 @@ class Scripted(ManualCluster):
     def __init__(self, nodes: int = 3) -> None:
         super().__init__(nodes, timers=ClusterTimers(seed_fallback_delay_ms=0))
         self.run(3_000, 50)
-        self.said: list[str] = []
+        self.snapshot_frames: list[str] = []
         self.frame_filter = self.intercept
 
     def intercept(self, source: int, target: int, frame: Frame) -> bool:
         is_kept = not FrameKind.SNAPSHOT_REQUEST <= frame.kind <= FrameKind.SNAPSHOT_ACK
         if source == 1 and not is_kept:
-            self.said.append(f"{target} {describe_frame(frame)}")
+            self.snapshot_frames.append(f"{target} {describe_frame(frame)}")
         return is_kept
 
-    def answers(self, ms: int = 50) -> list[str]:
+    def run_and_collect(self, ms: int = 50) -> list[str]:
         """Run for `ms` and return the snapshot frames that node 1 sent, with their targets."""
         self.run(ms, 50)
-        said, self.said = self.said, []
+        said, self.snapshot_frames = self.snapshot_frames, []
         return said
 
-    def ask(self, *nodes: int) -> None:
+    def request_snapshot(self, *nodes: int) -> None:
         for node in nodes:
             self.inject_frame(
                 FrameKind.SNAPSHOT_REQUEST,
@@ -88,21 +88,21 @@ class Scripted(ManualCluster):
                 SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
             )
 
-    def confirm(self, node: int, frames: int, gap: bool = False) -> None:
+    def acknowledge(self, node: int, frames: int, gap: bool = False) -> None:
         self.inject_frame(FrameKind.SNAPSHOT_ACK, node, 1, SnapshotAck(5, gap).encode(), frames)
 
-    def asked(self) -> tuple[int, bytes]:
+    def current_request(self) -> tuple[int, bytes]:
         """Return node 1's current donor and the header that its snapshot frames must have."""
         pull = self.clusters[1].anti_entropy.incoming_snapshot
         assert pull is not None
         return pull.source_node, SNAPSHOT_HEADER_STRUCT.pack(pull.request_id)
 
-    def give(self, number: int, *records: ReplicatedRecord) -> None:
-        donor, head = self.asked()
+    def send_snapshot_frame(self, number: int, *records: ReplicatedRecord) -> None:
+        donor, head = self.current_request()
         self.inject_frame(FrameKind.SNAPSHOT, donor, 1, encode_records(head, [*records]), number)
 
     def end(self, frames: int, *records: ReplicatedRecord) -> None:
-        donor, head = self.asked()
+        donor, head = self.current_request()
         end = SnapshotEnd(
             *SNAPSHOT_HEADER_STRUCT.unpack(head), len(records), snapshot_checksum([*records])
         )
@@ -113,18 +113,18 @@ def test_donor_serves_one_joiner_until_it_acknowledges_the_end():
     nodes = Scripted(4)
     donor = nodes.clusters[1].anti_entropy
     nodes.put(1, b"call")
-    nodes.ask(2, 2, 3, 4)
-    assert nodes.answers() == ["3 SNAPSHOT_DEFERRED", "4 SNAPSHOT_DEFERRED", "2 SNAPSHOT 1"]
+    nodes.request_snapshot(2, 2, 3, 4)
+    assert nodes.run_and_collect() == ["3 SNAPSHOT_DEFERRED", "4 SNAPSHOT_DEFERRED", "2 SNAPSHOT 1"]
     assert donor.count_snapshots_to_serve(nodes.now) == 3
-    nodes.confirm(3, 1)
-    assert nodes.answers() == []
-    nodes.confirm(2, 1)
-    assert nodes.answers() == ["2 SNAPSHOT_END"]
-    nodes.confirm(2, 0)
-    nodes.confirm(2, 1, gap=True)
-    assert (nodes.answers(), donor.is_transferring_snapshot) == ([], True)
-    nodes.confirm(2, 1)
-    assert (nodes.answers(), donor.is_transferring_snapshot) == ([], False)
+    nodes.acknowledge(3, 1)
+    assert nodes.run_and_collect() == []
+    nodes.acknowledge(2, 1)
+    assert nodes.run_and_collect() == ["2 SNAPSHOT_END"]
+    nodes.acknowledge(2, 0)
+    nodes.acknowledge(2, 1, gap=True)
+    assert (nodes.run_and_collect(), donor.is_transferring_snapshot) == ([], True)
+    nodes.acknowledge(2, 1)
+    assert (nodes.run_and_collect(), donor.is_transferring_snapshot) == ([], False)
 
 
 def test_donor_reads_its_own_changes_before_comparing_digests():
@@ -132,21 +132,21 @@ def test_donor_reads_its_own_changes_before_comparing_digests():
     nodes.stores[1].ring = 9_000
     for key in (*[b"busy"] * 4_096, b"last"):  # more than one iteration reads
         nodes.put(1, key)
-    nodes.ask(2)
-    assert nodes.answers(200) == ["2 SNAPSHOT 2"]
+    nodes.request_snapshot(2)
+    assert nodes.run_and_collect(200) == ["2 SNAPSHOT 2"]
 
 
 def test_joiner_tries_another_donor_and_reports_why_it_waits():
     nodes = Scripted()
     joiner = nodes.boot(1, seed=False).anti_entropy
     assert joiner.describe_sync_state() == "not synced: just started"
-    nodes.answers(1_500)
-    first, head = nodes.asked()
+    nodes.run_and_collect(1_500)
+    first, head = nodes.current_request()
     nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, 5 - first, 1, head)
-    assert nodes.asked() == (first, head), "a response from a node that was not asked is ignored"
+    assert nodes.current_request() == (first, head), "a response from a node that was not asked is ignored"
     nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, first, 1, head)
     assert joiner.describe_sync_state() == f"not synced: node {first} is busy with another snapshot"
-    assert nodes.answers() == [f"{5 - first} SNAPSHOT_REQUEST"]
+    assert nodes.run_and_collect() == [f"{5 - first} SNAPSHOT_REQUEST"]
     nodes.clusters[1].set_peers((first,), {})
     assert (
         joiner.describe_sync_state()
@@ -163,9 +163,9 @@ def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
         busy,
         SnapshotRequest(5, bytes(BUCKET_CHECKSUM_ARRAY_BYTES)).encode(),
     )
-    nodes.answers(500)
+    nodes.run_and_collect(500)
     nodes.clusters[1].resync_now(nodes.now)
-    assert nodes.answers() == [f"{5 - busy} SNAPSHOT_REQUEST"]
+    assert nodes.run_and_collect() == [f"{5 - busy} SNAPSHOT_REQUEST"]
     assert nodes.clusters[1].anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     nodes.inject_frame(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
     trouble = "it keeps the tables (1,) and we (1, 3)"
@@ -181,29 +181,29 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     taker = nodes.clusters[1].anti_entropy
     nodes.stores[1].commit(*ONE, "edge")
     nodes.clusters[1].resync_now(nodes.now)
-    nodes.answers()
-    (request_id,) = SNAPSHOT_HEADER_STRUCT.unpack(nodes.asked()[1])
-    nodes.give(1, OTHER)
-    nodes.give(0, ONE)
-    assert nodes.answers() == ["2 SNAPSHOT_ACK gap"]
-    nodes.give(1, OTHER)
-    assert nodes.answers() == ["2 SNAPSHOT_ACK"]
+    nodes.run_and_collect()
+    (request_id,) = SNAPSHOT_HEADER_STRUCT.unpack(nodes.current_request()[1])
+    nodes.send_snapshot_frame(1, OTHER)
+    nodes.send_snapshot_frame(0, ONE)
+    assert nodes.run_and_collect() == ["2 SNAPSHOT_ACK gap"]
+    nodes.send_snapshot_frame(1, OTHER)
+    assert nodes.run_and_collect() == ["2 SNAPSHOT_ACK"]
     for each in (request_id, request_id, request_id - 1):
         end = SnapshotEnd(each, 2, snapshot_checksum([ONE, OTHER]))
         nodes.inject_frame(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
     assert taker.is_synced() == (frames == 2)
     if frames == 2:
         assert taker.last_snapshot_summary == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
-    assert nodes.answers() == ["2 SNAPSHOT_ACK"] * 2 * (frames == 2)
+    assert nodes.run_and_collect() == ["2 SNAPSHOT_ACK"] * 2 * (frames == 2)
 
 
 def test_joiner_reports_received_and_new_record_counts():
     nodes, third = Scripted(2), (DESTINATIONS, b"third", ONE[2])
     nodes.stores[1].commit(*ONE, "edge")
     joiner = nodes.boot(1, keep_tables=True, seed=False).anti_entropy
-    nodes.answers(1_500)
-    nodes.give(0, ONE, OTHER)
-    nodes.give(1, third)
+    nodes.run_and_collect(1_500)
+    nodes.send_snapshot_frame(0, ONE, OTHER)
+    nodes.send_snapshot_frame(1, third)
     assert joiner.describe_sync_state() == "a snapshot of node 2 is coming: 3 records"
     nodes.end(2, ONE, OTHER, third)
     assert joiner.describe_sync_state() == "synced: by a snapshot of node 2, 3 records"
@@ -214,10 +214,10 @@ def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
     nodes = Scripted(2)
     taker = nodes.clusters[1].anti_entropy
     nodes.clusters[1].resync_now(nodes.now)
-    nodes.answers()
-    nodes.give(0, ONE)
-    assert (nodes.answers(4_950), taker.is_transferring_snapshot) == (["2 SNAPSHOT_ACK"], True)
-    assert (nodes.answers(50), taker.is_transferring_snapshot) == ([], False)
+    nodes.run_and_collect()
+    nodes.send_snapshot_frame(0, ONE)
+    assert (nodes.run_and_collect(4_950), taker.is_transferring_snapshot) == (["2 SNAPSHOT_ACK"], True)
+    assert (nodes.run_and_collect(50), taker.is_transferring_snapshot) == ([], False)
 
 
 def test_complete_snapshot_ends_a_quarantine_even_if_empty():
@@ -225,7 +225,7 @@ def test_complete_snapshot_ends_a_quarantine_even_if_empty():
     cluster = nodes.clusters[1]
     cluster.resync_now(nodes.now)
     nodes.put(2, b"call", later=4_000_000)
-    nodes.answers()
+    nodes.run_and_collect()
     assert "its versions lead our clock" in cluster.anti_entropy.describe_sync_state()
     nodes.end(0)
     assert (cluster.anti_entropy.is_synced(), cluster.link_by_peer[2].replication_stall_reason) == (
@@ -237,9 +237,9 @@ def test_complete_snapshot_ends_a_quarantine_even_if_empty():
 def test_node_that_cannot_resume_compares_at_once():
     nodes = Scripted(2)
     nodes.put(2, b"call")
-    nodes.answers()
+    nodes.run_and_collect()
     nodes.boot(2)
-    assert "2 SNAPSHOT_REQUEST" in nodes.answers(1_000)
+    assert "2 SNAPSHOT_REQUEST" in nodes.run_and_collect(1_000)
 
 
 @pytest.mark.parametrize("error", [TableFull, LockTimeout])
@@ -248,48 +248,48 @@ def test_failed_repair_is_reported_and_retried_soon(error):
     cluster = nodes.clusters[1]
     cluster.link_by_peer[2].receiver.next_resync_at = 0
     cluster.set_enabled(True)
-    assert (nodes.answers(), cluster.anti_entropy.is_synced()) == (["2 SNAPSHOT_REQUEST"], True)
+    assert (nodes.run_and_collect(), cluster.anti_entropy.is_synced()) == (["2 SNAPSHOT_REQUEST"], True)
 
     def refuse(*record: object) -> None:
         raise error("no room")
 
     nodes.stores[1].merge_peer_record = refuse  # type: ignore[method-assign,assignment]
-    nodes.give(0, ONE, OTHER)
+    nodes.send_snapshot_frame(0, ONE, OTHER)
     assert cluster.anti_entropy.describe_sync_state() == "comparing with node 2; no room"
     assert [cluster.outbox.counters[each] for each in ("refused", "snapshots_failed")] == [1, 1]
-    assert nodes.answers(ClusterTimers().first_resync_delay_ms - 50) == []
-    assert nodes.answers(100) == ["2 SNAPSHOT_REQUEST"]
+    assert nodes.run_and_collect(ClusterTimers().first_resync_delay_ms - 50) == []
+    assert nodes.run_and_collect(100) == ["2 SNAPSHOT_REQUEST"]
 
 
 def test_donor_pauses_while_its_window_is_full():
     nodes = Scripted(2)
     for number in range(20):
         nodes.put(1, b"%d" % number, bytes(bounds.MAX_SNAPSHOT_FRAME_BYTES))
-    nodes.ask(2)
+    nodes.request_snapshot(2)
     nodes.run(30, 1)
-    assert nodes.answers(0) == ["2 SNAPSHOT 1"] * 16
+    assert nodes.run_and_collect(0) == ["2 SNAPSHOT 1"] * 16
     assert nodes.clusters[1].next_deadline() > nodes.now
-    assert nodes.answers(100) == []
+    assert nodes.run_and_collect(100) == []
 
 
 def test_no_sync_request_until_local_digests_are_current():
     nodes = Scripted(2)
     nodes.stores[1].overrun = True
     nodes.clusters[1].resync_now(nodes.now)
-    assert [nodes.answers(), nodes.answers()] == [[], ["2 SNAPSHOT_REQUEST"]]
+    assert [nodes.run_and_collect(), nodes.run_and_collect()] == [[], ["2 SNAPSHOT_REQUEST"]]
 
 
 def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes = Scripted(2)
     cluster, link = nodes.clusters[1], nodes.clusters[1].link_by_peer[2]
     cluster.resync_now(nodes.now)
-    nodes.ask(2)
+    nodes.request_snapshot(2)
     nodes.put(2, b"call", later=4_000_000)
-    nodes.answers()
+    nodes.run_and_collect()
     assert link.receiver.rejected_future_record_version
     nodes.inject_frame(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
     nodes.boot(2)
-    nodes.confirm(2, 0)
+    nodes.acknowledge(2, 0)
     nodes.put(1, b"call")
     cluster.replication.process_local_changes(nodes.now, nodes.wall(1))
     assert cluster.drain_outbox() == []

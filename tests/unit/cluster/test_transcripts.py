@@ -45,37 +45,37 @@ class TranscriptCluster(ManualCluster):
 
     def __init__(self, nodes: int, *, synced: int = 0, quotas: int = 0, **settings: int) -> None:
         # (sender, text) -> (time, target)
-        self.said: dict[tuple[int, str], list[tuple[int, int]]] = {}
+        self.sent_frames: dict[tuple[int, str], list[tuple[int, int]]] = {}
         self.losses: Counter[str] = Counter()
-        self.beats: Counter[int] = Counter()
-        self.began = 0
+        self.heartbeats: Counter[int] = Counter()
+        self.started_at = 0
         self.states: dict[str, str] = {}
-        self.turns: dict[int, int] = {}  # time of each node's next iteration
+        self.next_iteration_at: dict[int, int] = {}  # time of each node's next iteration
         self.due: dict[int, int] = {}  # time of each node's next timer
         super().__init__(nodes, secret_fingerprint=b"of one secret...", **settings)
         if quotas:
             self.quotas = {number: SimulatedQuotas() for number in self.numbers}
             for number in self.numbers:
                 self.boot(number)
-        self.turns, self.due = (dict.fromkeys(self.numbers, 0) for _ in range(2))
+        self.next_iteration_at, self.due = (dict.fromkeys(self.numbers, 0) for _ in range(2))
         if synced:
-            self.do(f"run {SYNCED_MS}")
+            self.run_line(f"run {SYNCED_MS}")
             for cluster in self.clusters.values():
                 cluster.outbox.counters.clear()
 
     def run(self, ms: int, step_ms: int = 0) -> None:
         end = self.now + ms
-        while (at := min(self.turns[number] for number in self.clusters)) <= end:
+        while (at := min(self.next_iteration_at[number] for number in self.clusters)) <= end:
             self.now = max(at, self.now)
-            for number in [cluster for cluster in self.clusters if self.turns[cluster] <= self.now]:
-                self.turn(number, self.clusters[number])
+            for number in [cluster for cluster in self.clusters if self.next_iteration_at[cluster] <= self.now]:
+                self.run_node(number, self.clusters[number])
         self.now = end
 
-    def turn(self, number: int, cluster: Cluster) -> None:
+    def run_node(self, number: int, cluster: Cluster) -> None:
         if self.now >= self.due[number]:
             cluster.outbox.counters["turns"] += 1
             self.due[number] = max(cluster.tick(self.now, self.wall(number)), self.now + 1)
-        self.turns[number] = self.due[number]
+        self.next_iteration_at[number] = self.due[number]
         for hop, _, data in cluster.drain_outbox():
             self.deliver(number, hop, data)
 
@@ -84,35 +84,35 @@ class TranscriptCluster(ManualCluster):
         names = (FrameKind(frame.kind).name, f"{source}>{target}", f"{source}>", "all")
         lost = next((name for name in names if self.losses[name]), "")
         if frame.kind == FrameKind.HEARTBEAT:
-            self.beats[source] += 1
+            self.heartbeats[source] += 1
         else:
             text = describe_frame(frame) + " (lost)" * bool(lost)
-            self.said.setdefault((source, text), []).append((self.now - self.began, target))
+            self.sent_frames.setdefault((source, text), []).append((self.now - self.started_at, target))
         if lost:
             self.losses[lost] -= 1
         elif target in self.clusters:
             self.clusters[target].on_frame(data, self.now, self.wall(target))
-            self.turns[target] = self.now + 1
+            self.next_iteration_at[target] = self.now + 1
             expected = max(self.clusters[target].next_deadline(), self.now + 1)
             self.due[target] = min(self.due.get(target, 0), expected)
 
-    def do(self, line: str) -> str:
+    def run_line(self, line: str) -> str:
         """Run one line of commands and return its outcome as text."""
-        self.began = self.now
+        self.started_at = self.now
         for command in line.split("; "):
             word, *given = command.split()
             if word != "run":
-                self.turns, self.due = (dict.fromkeys(self.numbers, self.now) for _ in range(2))
+                self.next_iteration_at, self.due = (dict.fromkeys(self.numbers, self.now) for _ in range(2))
             COMMANDS[word](self, *(int(each) if each.isdigit() else each for each in given))
         words = []
-        for (source, text), when in self.said.items():
+        for (source, text), when in self.sent_frames.items():
             targets = dict.fromkeys(str(target) for _, target in when)
             many = f" ({len(when)} until {when[-1][0]})" if len(when) > len(targets) else ""
             words.append(f"{when[0][0]} {source}>{''.join(targets)} {text}{many}")
-        if self.beats:
-            words.append("beats " + " ".join(str(self.beats[number]) for number in self.numbers))
-        self.said.clear()
-        self.beats.clear()
+        if self.heartbeats:
+            words.append("beats " + " ".join(str(self.heartbeats[number]) for number in self.numbers))
+        self.sent_frames.clear()
+        self.heartbeats.clear()
         return "; ".join([*words, *self.status_changes()])
 
     def status_changes(self) -> list[str]:
@@ -191,7 +191,7 @@ COMMANDS: dict[str, Callable[..., object]] = {
 }
 
 
-def played(nodes: str, *lines: str) -> str:
+def play_transcript(nodes: str, *lines: str) -> str:
     """Run a transcript's commands and return the transcript that results."""
     settings = (part.partition("=") for part in nodes.split()[1:])
     talk = TranscriptCluster(
@@ -200,7 +200,7 @@ def played(nodes: str, *lines: str) -> str:
     out = [nodes]
     for line in lines:
         if not line.startswith("  "):
-            out += [line, fill(talk.do(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
+            out += [line, fill(talk.run_line(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
     for number, cluster in sorted(talk.clusters.items()):
         counted = sorted((+cluster.outbox.counters).items())
         ago = talk.wall(number) - cluster.replication.fully_replicated_until_ms
@@ -212,5 +212,5 @@ def played(nodes: str, *lines: str) -> str:
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_frame_exchange_matches_the_transcript(title, text, request):
-    now = played(*text.split("\n"))
+    now = play_transcript(*text.split("\n"))
     assert now == recorded(request, TRANSCRIPTS, title, text, now)

@@ -36,27 +36,27 @@ def build(method: str, via: bytes, here: bytes) -> bytes:
 
 
 class ClientScenario:
-    """A worker that sends a request to bob; `told` collects the reported statuses."""
+    """A worker that sends a request to bob; `statuses` collects the reported statuses."""
 
     def __init__(self, directory: Path, method: str) -> None:
         self.world = World(directory)
         self.bob = ScriptedPhone("bob", address("192.0.2.2:5060"))
-        self.told: list[int] = []
-        self.request = ClientRequest(self.world.worker, method, b"x", build, self.told.append)
-        self.got: list[str] = []
+        self.statuses: list[int] = []
+        self.request = ClientRequest(self.world.worker, method, b"x", build, self.statuses.append)
+        self.received_methods: list[str] = []
 
     def send_to(self, uri: bytes = b"sip:192.0.2.2") -> None:
         self.request.send_to(uri, b"")
-        self.see(self.world.collect())
+        self.collect(self.world.collect())
 
-    def see(self, sent: list[Sent]) -> None:
+    def collect(self, sent: list[Sent]) -> None:
         for datagram in sent:
             if datagram.message.data not in [message.data for message in self.bob.received]:
-                self.got.append(datagram.message.method)
+                self.received_methods.append(datagram.message.method)
             self.bob.received.append(datagram.message)
 
     def reply(self, status: int) -> None:
-        self.see(self.world.deliver(self.bob.reply(status, self.request.method), self.bob.at))
+        self.collect(self.world.deliver(self.bob.reply(status, self.request.method), self.bob.at))
 
 
 @pytest.mark.parametrize(
@@ -78,8 +78,8 @@ def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, 
     asking.send_to()
     for status in statuses:
         asking.reply(status)
-    asking.see(asking.world.wait(LONG))
-    assert (asking.told, asking.got) == (told, got)
+    asking.collect(asking.world.wait(LONG))
+    assert (asking.statuses, asking.received_methods) == (told, got)
     assert asking.world.remaining_state() == (0, 0, 0)
 
 
@@ -87,9 +87,9 @@ def test_abandoned_invite_reports_no_second_result(tmp_path):
     asking = ClientScenario(tmp_path, "INVITE")
     asking.send_to()
     asking.reply(180)
-    asking.see(asking.world.wait(33))
+    asking.collect(asking.world.wait(33))
     asking.reply(487)
-    assert (asking.told, asking.got) == ([0], ["INVITE", "CANCEL", "ACK"])
+    assert (asking.statuses, asking.received_methods) == ([0], ["INVITE", "CANCEL", "ACK"])
 
 
 def test_each_late_2xx_to_abandoned_invite_gets_ack(tmp_path):
@@ -97,7 +97,7 @@ def test_each_late_2xx_to_abandoned_invite_gets_ack(tmp_path):
     asking.send_to()
     asking.reply(180)
     for seconds in (60, 10):
-        asking.see(asking.world.wait(seconds))
+        asking.collect(asking.world.wait(seconds))
         asking.reply(200)
     assert [message.method for message in asking.bob.received].count("ACK") == 2
 
@@ -110,7 +110,7 @@ def test_each_2xx_gets_its_ack(tmp_path):
         assert [message.method for message in asking.bob.received] == ["INVITE"] + ["ACK"] * number
     invite, ack, *_ = asking.bob.received
     assert invite.branch != ack.branch, "the ACK is a separate transaction (RFC 3261 §17.1.1.3)"
-    assert asking.told == [200]
+    assert asking.statuses == [200]
 
 
 def test_listener_determines_transport(tmp_path):
@@ -153,7 +153,7 @@ def test_unsendable_request_reports_503_immediately(tmp_path):
         asking = ClientScenario(directory, "OPTIONS")
         asking.world.unreachable.add(asking.bob.at)
         asking.send_to(uri)
-        assert (asking.told, asking.got) == ([503], [])
+        assert (asking.statuses, asking.received_methods) == ([503], [])
 
 
 def test_byes_planned_again_after_crash_keep_their_cseq():

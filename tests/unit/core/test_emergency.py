@@ -11,7 +11,7 @@ from tests.support.calls.world import World, address
 from workers.policy_kit import PolicyKit
 
 ALICE = address("192.0.2.1:5060")
-MARK = "Resource-Priority: dsn.flash, esnet.1"
+PRIORITY_HEADER = "Resource-Priority: dsn.flash, esnet.1"
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ MARK = "Resource-Priority: dsn.flash, esnet.1"
         ("sip:0112@example.com", "", False),
         ("urn:service:sos", "", True),
         ("urn:service:sos.fire", "", True),
-        ("sip:bob@example.com", MARK, True),
+        ("sip:bob@example.com", PRIORITY_HEADER, True),
         ("sip:bob@example.com", "Resource-Priority: dsn.flash,esnet.1", True),
         ("sip:1123@example.com", "", False),
         ("sip:bob@example.com", "Resource-Priority: dsn.flash", False),

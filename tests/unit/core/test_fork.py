@@ -66,11 +66,11 @@ def play_steps(flow: Flow, steps: list[tuple[str, int]], method: str) -> None:
         elif who == "cancel":
             if method == "INVITE":
                 flow.cancel("alice")
-        elif is_called(flow, who, method):
+        elif has_transaction(flow, who, method):
             flow.reply(who, str(what), method)
 
 
-def is_called(flow: Flow, who: str, method: str) -> bool:
+def has_transaction(flow: Flow, who: str, method: str) -> bool:
     """Return True if a branch to phone `who` still has a client transaction.
 
     Later responses are forwarded statelessly (R4).
@@ -285,7 +285,7 @@ def test_challenges_are_merged_only_into_401_or_407():
 
 # -- Forking controlled by a policy ---------------------------------------------------------------
 
-SEEN = """
+ON_REPLY_POLICY = """
 def on_reply(request, reply):
     reply.add_header("X-Seen", str(reply.status))
 """
@@ -302,9 +302,9 @@ def kit_of(directory: Path, policy: str, more: str = "") -> PolicyKit:
     ("policy", "more", "seen"),
     [
         ("request.relay(request.lookup())", "", None),
-        ("request.relay(request.lookup())", SEEN, "407"),
+        ("request.relay(request.lookup())", ON_REPLY_POLICY, "407"),
         ("request.hide(True); request.relay(request.lookup())", "", None),
-        ("request.hide(); request.relay(request.lookup())", SEEN, "407"),
+        ("request.hide(); request.relay(request.lookup())", ON_REPLY_POLICY, "407"),
     ],
 )
 def test_challenges_of_two_branches_are_merged_for_caller(tmp_path, policy, more, seen):
@@ -410,13 +410,13 @@ def test_cancelling_caller_gets_487_rather_than_earlier_486(tmp_path, is_heard):
 
 def test_malformed_target_does_not_affect_other_branches(tmp_path):
     kit = kit_of(tmp_path, "request.relay([target_for('sip:a@b@c'), *request.lookup()])")
-    assert len(called(kit.request("INVITE", "sip:bob@example.com"))) == 2
+    assert len(called_hosts(kit.request("INVITE", "sip:bob@example.com"))) == 2
 
 
 def test_maximum_number_of_targets_is_accepted(tmp_path):
     targets = f"[target_for(f'sip:{{n}}@192.0.2.2') for n in range({MAX_BRANCHES})]"
     kit = with_policy(tmp_path, f"request.relay({targets})")
-    assert (len(called(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (
+    assert (len(called_hosts(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (
         MAX_BRANCHES,
         [],
     )
@@ -432,7 +432,7 @@ def test_restoring_to_header_adds_no_tag_to_untagged_response(tmp_path):
 TWO_USERS = "for user in ('bob', 'carol'): request.relay(request.lookup(f'sip:{user}@example.com'))"
 
 
-def called(sent: list[Sent]) -> list[str]:
+def called_hosts(sent: list[Sent]) -> list[str]:
     return [
         datagram.line.partition("@")[2] for datagram in sent if datagram.line.startswith("INVITE")
     ]
@@ -444,7 +444,7 @@ def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
         kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{number}:5060", q=q)
     asked, sent = [], kit.request("INVITE", "sip:bob@example.com")
     while invites := [each for each in sent if each.line.startswith("INVITE")]:
-        asked += called(invites)
+        asked += called_hosts(invites)
         sent = [then for each in invites for then in kit.answer(each, 486)]
     assert sorted(each[8:9] for each in asked) == ["2", "3", "4", "5", "6"]
     assert asked[2] == "192.0.2.5:5060", "the highest-q targets of both relays are called at once"
@@ -526,9 +526,9 @@ def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
         q = {14: "1", 0: "0.1", 4: "0.2", 8: "0.3"}.get(number, "0.5")
         kit.register(f"sip:{number}@example.com", f"sip:{number}@{at}", q=q)
     first = kit.request("INVITE", "sip:all@example.com")[-1]
-    assert called([first]) == [desks[14]]
+    assert called_hosts([first]) == [desks[14]]
     _, *others = kit.answer(first, 480)
-    assert {*desks} - {*called(others)} == {desks[number] for number in (0, 4, 8, 14)}
+    assert {*desks} - {*called_hosts(others)} == {desks[number] for number in (0, 4, 8, 14)}
     assert [kit.answer(datagram, 480) for datagram in others][-1][-1].line == "480 Answer"
     said = {"to": b"sip:all@example.com", "tried": MAX_BRANCHES, "left_out": 3}
     assert kit.log == [f"too many targets {said}"]
@@ -694,13 +694,13 @@ def test_active_branches_count_against_max_breadth(tmp_path, breadth, phones):
     for number in (5, 6):
         kit.register("sip:carol@example.com", f"sip:carol@192.0.2.{number}:5060")
     sent = kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": breadth})
-    assert len(called(sent)) == phones
+    assert len(called_hosts(sent)) == phones
 
 
 def test_additional_branch_needs_remaining_max_breadth(tmp_path):
     kit = kit_of(tmp_path, "for phone in request.lookup(): request.relay([phone])")
     assert (
-        len(called(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))) == 1
+        len(called_hosts(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))) == 1
     )
 
 

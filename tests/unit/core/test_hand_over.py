@@ -14,19 +14,19 @@ from tests.support.calls.world import World, address
 from workers.testing.configured import AutoCreatedTables
 
 ALICE = address("192.0.2.1:5060")
-OURS = ("192.0.2.100:5060", "192.0.2.100:5070")
+LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 
 
-class Elsewhere:
+class FakeHandOver:
     """A fake `hand_over` that records requests; `owns` says whether another worker owns them."""
 
     def __init__(self, world: World, owns: bool = True) -> None:
         self.owns = owns
-        self.taken: list[tuple[int, bytes, bytes]] = []
+        self.requests: list[tuple[int, bytes, bytes]] = []
         world.worker.hand_over_to_call_id_owner = self
 
     def __call__(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
-        self.taken.append((listener, sockaddr, data))
+        self.requests.append((listener, sockaddr, data))
         return self.owns
 
 
@@ -35,7 +35,7 @@ def alice() -> ScriptedPhone:
     return ScriptedPhone("alice", ALICE)
 
 
-async def relay_and_go_on(request: Any) -> None:
+async def relay_and_reply(request: Any) -> None:
     """Relay, then reply. The reply must not be sent if the request was handed over."""
     try:
         outcome = await request.relay()
@@ -44,22 +44,22 @@ async def relay_and_go_on(request: Any) -> None:
     request.reply(404 if outcome is None else 403)
 
 
-async def wait_and_answer(request: Any) -> None:
+async def wait_and_reply(request: Any) -> None:
     await request.sleep(1)
     request.reply(200)
 
 
-async def send_and_answer(request: Any) -> None:
+async def send_and_reply(request: Any) -> None:
     await request.send_request("OPTIONS", "sip:192.0.2.8")
     request.reply(200)
 
 
-async def change_and_answer(request: Any) -> None:
+async def change_and_reply(request: Any) -> None:
     await request.sql_execute("DELETE FROM calls")
     request.reply(200)
 
 
-async def post_and_answer(request: Any) -> None:
+async def post_and_reply(request: Any) -> None:
     await request.http_post("http://127.0.0.1/", "{}")
     request.reply(200)
 
@@ -68,7 +68,7 @@ async def post_nothing(request: Any) -> None:
     await request.http_post("http://127.0.0.1/", "")
 
 
-async def count_and_answer(request: Any) -> None:
+async def count_and_reply(request: Any) -> None:
     request.table("seen").increment("requests")
     request.reply(200)
 
@@ -76,18 +76,18 @@ async def count_and_answer(request: Any) -> None:
 @pytest.mark.parametrize(
     "policy",
     [
-        relay_and_go_on,
-        wait_and_answer,
-        send_and_answer,
-        change_and_answer,
-        post_and_answer,
+        relay_and_reply,
+        wait_and_reply,
+        send_and_reply,
+        change_and_reply,
+        post_and_reply,
         post_nothing,
-        count_and_answer,
+        count_and_reply,
     ],
 )
 @pytest.mark.parametrize("uri", ["REGISTER sip:192.0.2.7", "OPTIONS sip:192.0.2.7"])
 def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
-    world, changed = World(tmp_path, policy=policy, listeners=OURS), []
+    world, changed = World(tmp_path, policy=policy, listeners=LISTENERS), []
     world.worker.features[PolicySqlClient] = PolicySqlClient(
         lambda *asked: changed.append(asked), world.counters, world.worker.log
     )
@@ -97,10 +97,10 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
     tables = world.worker.features[PolicyServices].tables = AutoCreatedTables(
         world.worker, tmp_path
     )
-    elsewhere = Elsewhere(world)
+    elsewhere = FakeHandOver(world)
     data = alice.request(*uri.split())
     assert world.deliver(data, ALICE, 1) == []
-    assert elsewhere.taken == [(1, ALICE.sockaddr, data)]
+    assert elsewhere.requests == [(1, ALICE.sockaddr, data)]
     assert (world.remaining_state()[:2], changed, tables["seen"].get("requests")) == (
         (0, 0),
         [],
@@ -111,23 +111,23 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
 
 
 def test_owner_processes_request_itself(tmp_path, alice):
-    world = World(tmp_path, policy=relay_and_go_on)
-    elsewhere = Elsewhere(world, owns=False)
+    world = World(tmp_path, policy=relay_and_reply)
+    elsewhere = FakeHandOver(world, owns=False)
     sent = world.deliver(alice.request("OPTIONS", "sip:192.0.2.7"), ALICE)
     assert [datagram.message.method for datagram in sent] == ["OPTIONS"]
-    assert len(elsewhere.taken) == 1
+    assert len(elsewhere.requests) == 1
 
 
 def test_request_with_immediate_response_is_not_handed_over(tmp_path, alice):
     world = World(tmp_path)
-    elsewhere = Elsewhere(world)
+    elsewhere = FakeHandOver(world)
     sent = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE)
     assert [datagram.message.status for datagram in sent] == [200]
-    assert elsewhere.taken == []
+    assert elsewhere.requests == []
 
 
 def test_invite_is_not_handed_over_again(tmp_path, alice):
-    world = World(tmp_path, policy=relay_and_go_on)
-    elsewhere = Elsewhere(world)
+    world = World(tmp_path, policy=relay_and_reply)
+    elsewhere = FakeHandOver(world)
     assert world.deliver(alice.request("INVITE", "sip:bob@192.0.2.7"), ALICE)
-    assert elsewhere.taken == []
+    assert elsewhere.requests == []

@@ -27,7 +27,7 @@ class Node(World):
         self.worker.large_request_tcp_selector = LargeRequestTcpSelector(1_300)
         self.alice = ScriptedPhone("alice", ALICE)
 
-    def ask(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
+    def send_message(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
         """Send a MESSAGE from alice and return the forwarded requests."""
         sent = self.deliver(self.alice.request("MESSAGE", uri, body=body, **options), ALICE)
         return [datagram for datagram in sent if datagram.message.is_request]
@@ -49,7 +49,7 @@ def node(tmp_path: Path) -> Node:
 )
 def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, transport):
     node.deliver(ScriptedPhone("bob", BOB).register(), BOB)
-    (sent,) = node.ask(uri, body)
+    (sent,) = node.send_message(uri, body)
     assert sent.to.transport == transport
     assert (b"SIP/2.0/TCP" in sent.data) == (transport == TCP)
 
@@ -73,22 +73,22 @@ def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
 
 def test_request_of_exactly_the_limit_uses_udp(node):
     uri = "sip:49301@192.0.2.50"
-    size = len(node.ask(uri)[0].data)
+    size = len(node.send_message(uri)[0].data)
     for limit, transport in ((size, UDP), (size - 1, TCP)):
         node.worker.large_request_tcp_selector = LargeRequestTcpSelector(limit)
-        assert node.ask(uri)[0].to.transport == transport
+        assert node.send_message(uri)[0].to.transport == transport
 
 
 def test_udp_fallback_tries_both_addresses_of_a_name(node):
     node.names = {b"gw.example.net": (CARRIER, BOB)}
     node.unreachable.add(address_with_transport(CARRIER, TCP))
-    (sent,) = node.ask("sip:49301@gw.example.net")
+    (sent,) = node.send_message("sip:49301@gw.example.net")
     assert sent.to == CARRIER
     full = build_response(sent.message, 503, b"Full", b"tag")
     assert [each.to for each in node.deliver(full, CARRIER)] == [BOB]
-    (again,) = node.ask("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
+    (again,) = node.send_message("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
     node.deliver(build_response(again.message, 503, b"Full", b"tag"), CARRIER)
-    assert node.ask("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
+    assert node.send_message("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
         "TCP is still tried for an address that has not failed"
     )
 
@@ -96,11 +96,11 @@ def test_udp_fallback_tries_both_addresses_of_a_name(node):
 def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
     by_stream = address_with_transport(CARRIER, TCP)
     node.unreachable |= {by_stream, address_with_transport(BOB, TCP)}
-    assert [node.ask(f"sip:1@192.0.2.{host}")[0].to for host in (50, 2)] == [CARRIER, BOB]
+    assert [node.send_message(f"sip:1@192.0.2.{host}")[0].to for host in (50, 2)] == [CARRIER, BOB]
     node.unreachable.clear()
     for passed, where in ((0.0, CARRIER), (599.0, CARRIER), (2.0, by_stream)):
         node.wait(passed)
-        assert node.ask("sip:49301@192.0.2.50")[0].to == where
+        assert node.send_message("sip:49301@192.0.2.50")[0].to == where
 
 
 def test_tcp_failure_cache_is_limited():

@@ -50,15 +50,15 @@ def test_default_port_per_transport(way, port):
 
 def test_longest_name_is_normalised_for_query_and_certificate():
     name = b".".join([b"x" * 63] * 4)[:253]
-    located, _ = search(NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): a(b"192.0.2.7")})
+    located, _ = search(NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): address_result(b"192.0.2.7")})
     assert [target.name for target in located.targets] == [name]
 
 
 def test_zero_ttl_result_does_not_evict_cache_entry():
     cache, dns_query = DnsCache(capacity=1), DnsQuery(b"a", "A")
-    cache.put(dns_query, a(b"192.0.2.7"), 0)
+    cache.put(dns_query, address_result(b"192.0.2.7"), 0)
     cache.put(DnsQuery(b"b", "A"), DnsResult((b"192.0.2.8",), 0), 0)
-    assert cache.get(dns_query, 0) == a(b"192.0.2.7")
+    assert cache.get(dns_query, 0) == address_result(b"192.0.2.7")
 
 
 def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[NextHopResult, list[DnsQuery]]:
@@ -74,11 +74,11 @@ def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[NextHopResult, li
         return end.value, dns_queries
 
 
-def found(located: NextHopResult) -> list[bytes]:
+def hostports(located: NextHopResult) -> list[bytes]:
     return [target.hostport for target in located.targets]
 
 
-def a(*addresses: bytes) -> DnsResult:
+def address_result(*addresses: bytes) -> DnsResult:
     return DnsResult(addresses, 60)
 
 
@@ -135,7 +135,7 @@ def test_unsupported_transport_raises_locate_error(uri, served):
 )
 def test_ip_literal_needs_no_dns_query(host, port, hostport):
     located, dns_queries = search(NextHop(host, port, b""), {})
-    assert (found(located), dns_queries) == ([hostport], [])
+    assert (hostports(located), dns_queries) == ([hostport], [])
     address = address_if_ip_literal(host, port)
     assert address is not None
     assert address.hostport == hostport
@@ -163,27 +163,27 @@ def test_non_unicast_address_is_neither_used_nor_resolved(host):
 
 def test_explicit_port_skips_naptr_and_srv():
     nobody = b"224.0.1.75"
-    zone = {(b"7.example.com", "A"): a(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
+    zone = {(b"7.example.com", "A"): address_result(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
     located, dns_queries = search(NextHop(b"7.Example.COM.", 5070, b""), zone, ip_versions=(4,))
-    assert found(located) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
+    assert hostports(located) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
     assert dns_queries == [DnsQuery(b"7.example.com", "A")]
 
 
 def test_without_naptr_and_srv_address_records_are_used_with_5060():
-    zone = {(b"example.com", "A"): a(b"192.0.2.1"), (b"example.com", "AAAA"): a(b"2001:db8::1")}
+    zone = {(b"example.com", "A"): address_result(b"192.0.2.1"), (b"example.com", "AAAA"): address_result(b"2001:db8::1")}
     located, dns_queries = search(NextHop(b"example.com", 0, b""), zone)
-    assert found(located) == [b"192.0.2.1:5060", b"[2001:db8::1]:5060"]
+    assert hostports(located) == [b"192.0.2.1:5060", b"[2001:db8::1]:5060"]
     assert [query.record_type for query in dns_queries] == ["NAPTR", "SRV", "A", "AAAA"]
     located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, ip_versions=(6, 4))
-    assert found(located) == [b"[2001:db8::1]:5060", b"192.0.2.1:5060"]
+    assert hostports(located) == [b"[2001:db8::1]:5060", b"192.0.2.1:5060"]
 
 
 def test_a_transport_skips_naptr():
-    zone = {(b"example.com", "A"): a(b"192.0.2.1")}
+    zone = {(b"example.com", "A"): address_result(b"192.0.2.1")}
     _, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, ip_versions=(4,))
     assert dns_queries == [DnsQuery(b"_sip._udp.example.com", "SRV"), DnsQuery(b"example.com", "A")]
     by_tls, _ = search(NextHop(b"example.com", 0, b"tls"), zone, ip_versions=(4,))
-    assert found(by_tls) == [b"192.0.2.1:5061"]
+    assert hostports(by_tls) == [b"192.0.2.1:5061"]
 
 
 NAPTRS: tuple[Naptr, ...] = (
@@ -201,16 +201,16 @@ def test_naptr_selects_srv_name():
     zone: Zone = {
         (b"example.com", "NAPTR"): DnsResult(NAPTRS, 60),
         (b"first.example.com", "SRV"): DnsResult((Srv(0, 0, 5090, b"a.example.net"),), 60),
-        (b"a.example.net", "A"): a(b"192.0.2.7"),
+        (b"a.example.net", "A"): address_result(b"192.0.2.7"),
     }
     located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, ip_versions=(4,))
-    assert found(located) == [b"192.0.2.7:5090"]
+    assert hostports(located) == [b"192.0.2.7:5090"]
     assert dns_queries[1] == DnsQuery(b"first.example.com", "SRV")
 
 
 @pytest.mark.parametrize("answer", [FAILED, DnsResult(NAPTRS[:1], 60)])
 def test_unusable_naptr_falls_back_to_srv(answer):
-    zone = {(b"example.com", "NAPTR"): answer, (b"example.com", "A"): a(b"192.0.2.1")}
+    zone = {(b"example.com", "NAPTR"): answer, (b"example.com", "A"): address_result(b"192.0.2.1")}
     located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, transports=(UDP, TCP, WS))
     assert [target.transport for target in located.targets] == [UDP]
     services = [query.name for query in dns_queries if query.record_type == "SRV"]
@@ -220,7 +220,7 @@ def test_unusable_naptr_falls_back_to_srv(answer):
 def test_domain_that_declines_udp_is_reached_over_tcp():
     zone: Zone = {
         (b"_sip._udp.example.com", "SRV"): DnsResult((Srv(0, 0, 0, b""),), 60),
-        (b"example.com", "A"): a(b"192.0.2.1"),
+        (b"example.com", "A"): address_result(b"192.0.2.1"),
     }
     hop = NextHop(b"example.com", 0, b"")
     declined = NextHopResult((), "the domain offers no SIP over UDP")
@@ -244,11 +244,11 @@ def test_srv_failover_order_with_ports():
             ),
             60,
         ),
-        (b"main.example.com", "A"): a(b"192.0.2.1"),
-        (b"backup.example.com", "A"): a(b"192.0.2.2", b"192.0.2.1", b"not an address"),
+        (b"main.example.com", "A"): address_result(b"192.0.2.1"),
+        (b"backup.example.com", "A"): address_result(b"192.0.2.2", b"192.0.2.1", b"not an address"),
     }
     located, _ = search(NextHop(b"example.com", 0, b"udp"), zone)
-    assert found(located) == [b"192.0.2.1:5062", b"192.0.2.2:5060", b"192.0.2.1:5060"]
+    assert hostports(located) == [b"192.0.2.1:5062", b"192.0.2.2:5060", b"192.0.2.1:5060"]
 
 
 @pytest.mark.parametrize(
@@ -262,7 +262,7 @@ def test_srv_failover_order_with_ports():
         ),
         (
             NextHop(b"example.com", 0, b"udp"),
-            {(b"_sip._udp.example.com", "SRV"): FAILED, (b"example.com", "A"): a(b"192.0.2.1")},
+            {(b"_sip._udp.example.com", "SRV"): FAILED, (b"example.com", "A"): address_result(b"192.0.2.1")},
             "DNS timeout",
         ),
         (
@@ -271,7 +271,7 @@ def test_srv_failover_order_with_ports():
                 (b"_sip._udp.example.com", "SRV"): DnsResult(
                     (Srv(0, 0, 0, b"example.com"), Srv(0, 0, 5060, b"")), 60
                 ),
-                (b"example.com", "A"): a(b"192.0.2.1"),
+                (b"example.com", "A"): address_result(b"192.0.2.1"),
             },
             "offers no SIP over UDP",
         ),
@@ -293,7 +293,7 @@ def test_huge_dns_results_are_truncated():
     records = tuple(Srv(i, 0, 6000 + i, b"h%d.example.com" % i) for i in reversed(range(200)))
     zone: Zone = {(b"_sip._udp.example.com", "SRV"): DnsResult(records, 60)}
     for record in records:
-        zone[(record.target, "A")] = a(*(b"10.0.%d.%d" % (record.priority, i) for i in range(200)))
+        zone[(record.target, "A")] = address_result(*(b"10.0.%d.%d" % (record.priority, i) for i in range(200)))
     located, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, ip_versions=(4,))
     assert [target.port for target in located.targets] == [6000] * 8 + [6001] * 8
     assert [query.name for query in dns_queries[1:]] == [b"h%d.example.com" % i for i in range(8)]
@@ -331,7 +331,7 @@ def test_srv_order_is_permutation_sorted_by_priority(records, draws):
 @pytest.mark.parametrize(
     ("answer", "seconds"),
     [
-        (a(b"192.0.2.1"), 60),
+        (address_result(b"192.0.2.1"), 60),
         (DnsResult((b"192.0.2.1",), 9_999), 300),
         (DnsResult((b"192.0.2.1",), 0), 0),
         (DnsResult(), 30),
@@ -341,7 +341,7 @@ def test_srv_order_is_permutation_sorted_by_priority(records, draws):
 def test_cache_keeps_results_for_their_ttl(answer, seconds):
     cache = DnsCache(max_ttl=300)
     query = DnsQuery(b"example.com", "A")
-    cache.put(query, a(b"192.0.2.9"), 999.0)  # an older result, replaced below
+    cache.put(query, address_result(b"192.0.2.9"), 999.0)  # an older result, replaced below
     cache.put(query, answer, 1_000.0)
     if seconds:
         assert cache.get(query, 1_000.0 + seconds - 0.01) == answer
@@ -352,7 +352,7 @@ def test_cache_keeps_results_for_their_ttl(answer, seconds):
 def test_cache_size_is_limited():
     cache = DnsCache(capacity=3)
     for number in range(10):
-        cache.put(DnsQuery(b"h%d" % number, "A"), a(b"192.0.2.1"), 0.0)
+        cache.put(DnsQuery(b"h%d" % number, "A"), address_result(b"192.0.2.1"), 0.0)
     assert len(cache) == 3
     assert cache.get(DnsQuery(b"h6", "A"), 1.0) is None
     assert cache.get(DnsQuery(b"h7", "A"), 1.0) is not None
@@ -360,7 +360,7 @@ def test_cache_size_is_limited():
     assert cache.get(DnsQuery(b"h7", "A"), 2.0) == DnsResult()
     assert len(cache) == 3
     none = DnsCache(capacity=0)
-    none.put(DnsQuery(b"h", "A"), a(b"192.0.2.1"), 0.0)
+    none.put(DnsQuery(b"h", "A"), address_result(b"192.0.2.1"), 0.0)
     assert len(none) == 0
 
 
@@ -376,7 +376,7 @@ def test_naptr_chooses_among_supported_transports():
         DnsQuery(b"example.com", "NAPTR"): naptr,
         DnsQuery(b"_sips._tcp.example.com", "SRV"): DnsResult((Srv(1, 1, 5061, b"a.test"),), 60),
         DnsQuery(b"_sip._tcp.example.com", "SRV"): DnsResult((Srv(1, 1, 5060, b"a.test"),), 60),
-        DnsQuery(b"a.test", "A"): a(b"192.0.2.1"),
+        DnsQuery(b"a.test", "A"): address_result(b"192.0.2.1"),
     }
     hop = NextHop(b"example.com", 0, b"")
     by_tls, _ = search(hop, zone, ip_versions=(4,), transports=(UDP, TCP, TLS))

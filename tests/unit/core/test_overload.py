@@ -41,7 +41,7 @@ def bob() -> ScriptedPhone:
     return ScriptedPhone("bob", BOB)
 
 
-def relieve(world: World) -> None:
+def end_overload(world: World) -> None:
     world.worker.load_shedder.is_shedding = False
 
 
@@ -141,7 +141,7 @@ def test_request_queued_too_long_is_dropped(world, alice):
 def test_requests_are_accepted_again_after_overload(world, alice):
     overload(world)
     assert lines(world, alice, alice.register()) == ["503 Service Unavailable"]
-    relieve(world)
+    end_overload(world)
     assert lines(world, alice, alice.register()) == ["200 OK"]
 
 

@@ -64,15 +64,15 @@ class AwaitingPolicy:
     """A policy that awaits a `Pending` and replies according to its result."""
 
     def __init__(self) -> None:
-        self.asked: list[Pending] = []
-        self.told: list[object] = []
+        self.operations: list[Pending] = []
+        self.results: list[object] = []
 
     async def __call__(self, request: Request) -> None:
         pending = Pending()
-        self.asked.append(pending)
+        self.operations.append(pending)
         request.worker.pending_operations.start_operation(pending, 2.0, request.worker.now)
-        self.told.append(await pending)
-        request.reply(486 if self.told[-1] else 503)
+        self.results.append(await pending)
+        request.reply(486 if self.results[-1] else 503)
 
 
 def world_of(tmp_path: Path) -> tuple[World, AwaitingPolicy]:
@@ -87,11 +87,11 @@ def test_result_resumes_the_policy(tmp_path):
     (again,) = world.deliver(invite(1), PHONE)
     assert again.data == trying.data, "a retransmission starts no second lookup"
     assert world.worker.pending_operations.count == 1
-    policy.asked[0].finish("found")
-    policy.asked[0].finish("too late to matter")
+    policy.operations[0].finish("found")
+    policy.operations[0].finish("too late to matter")
     (answer,) = world.collect()
     assert answer.message.status == 486
-    assert policy.told == ["found"]
+    assert policy.results == ["found"]
     assert world.worker.pending_operations.count == 0
     assert {sent.message.status for sent in world.wait(10)} == {486}, (
         "retransmitted, because there is no ACK"
@@ -104,7 +104,7 @@ def test_timeout_resumes_policy_with_late(tmp_path):
     world.deliver(invite(1), PHONE)
     (answer,) = world.wait(2.0)
     assert answer.message.status == 503
-    assert policy.told == [TIMED_OUT]
+    assert policy.results == [TIMED_OUT]
     assert world.worker.pending_operations.count == 0
     assert world.count("sipherd:pendings_late") == 1
 
@@ -127,7 +127,7 @@ def test_operations_over_limit_are_late_immediately(tmp_path):
         world.deliver(invite(number), PHONE)
     (answer,) = world.deliver(invite(bounds.MAX_PENDING_POLICY_LOOKUPS), PHONE)
     assert answer.message.status == 503
-    assert policy.told == [TIMED_OUT]
+    assert policy.results == [TIMED_OUT]
     assert world.count("sipherd:pendings_refused") == 1
 
 
@@ -193,23 +193,23 @@ LONGEST = "https://x/".ljust(bounds.MAX_SIP_URI_BYTES, "y")
 class HttpGetScenario:
     """A test node whose policy calls `http_get`, with the queries it has put into the ring."""
 
-    def __init__(self, directory: Path, has_room: bool = True) -> None:
-        self.answers: list[HttpResult] = []
+    def __init__(self, directory: Path, has_space: bool = True) -> None:
+        self.results: list[HttpResult] = []
         self.queries: list[HttpLookupRequest] = []
         self.world = World(directory, policy=self.policy)
         worker = self.world.worker
         self.lookups = HttpLookupClient(
-            3, 7 << 32, self.take, worker.pending_operations, worker.counters, worker.log
+            3, 7 << 32, self.enqueue, worker.pending_operations, worker.counters, worker.log
         )
         worker.features[HttpLookupClient] = self.lookups
-        self.has_room = has_room
+        self.has_space = has_space
 
-    def take(self, data: bytes) -> bool:
+    def enqueue(self, data: bytes) -> bool:
         self.queries.append(HttpLookupRequest.decode(data))
-        return self.has_room
+        return self.has_space
 
     async def policy(self, request: Request) -> None:
-        self.answers.append(await request.http_get(URL, timeout=0.5))
+        self.results.append(await request.http_get(URL, timeout=0.5))
         request.reply(486)
 
 
@@ -219,10 +219,10 @@ def test_http_get_returns_matching_result_once(tmp_path):
     (query,) = asking.queries
     assert query == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
     asking.lookups.on_result(encode_http_result(query.lookup_id + 1, 200, LOOKUP_OK, b"not ours"))
-    assert asking.answers == []
+    assert asking.results == []
     for body in (b'{"x": 1}', b"again"):
         asking.lookups.on_result(encode_http_result(query.lookup_id, 200, LOOKUP_OK, body))
-    (answer,) = asking.answers
+    (answer,) = asking.results
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
     assert (asking.lookups.lookups_by_id, asking.world.worker.pending_operations.count) == ({}, 0)
@@ -254,9 +254,9 @@ def test_timed_out_lookup_is_discarded(tmp_path):
     asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     asking.world.wait(0.4)
-    assert asking.answers == []
+    assert asking.results == []
     asking.world.wait(0.2)
-    assert asking.answers == [HttpResult(failure="no answer in time")]
+    assert asking.results == [HttpResult(failure="no answer in time")]
     assert asking.lookups.lookups_by_id == {}
     assert asking.world.count("sipherd:lookup_failures") == 1
     logged = {"server": "192.0.2.80", "reason": "no answer in time"}
@@ -266,15 +266,15 @@ def test_timed_out_lookup_is_discarded(tmp_path):
 
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
 def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
-    asking = HttpGetScenario(tmp_path, has_room=what_is_full != "the ring")
+    asking = HttpGetScenario(tmp_path, has_space=what_is_full != "the ring")
     pendings = asking.world.worker.pending_operations
-    if asking.has_room:
+    if asking.has_space:
         fill_pending_slots(pendings)
     before = pendings.count
     asking.world.deliver(invite(1), PHONE)
-    assert asking.answers == [HttpResult(failure="too many lookups are pending")]
+    assert asking.results == [HttpResult(failure="too many lookups are pending")]
     assert (asking.lookups.lookups_by_id, pendings.count) == ({}, before)
-    assert asking.world.count("sipherd:pendings_refused") == asking.has_room
+    assert asking.world.count("sipherd:pendings_refused") == asking.has_space
     logged = {"server": "192.0.2.80", "reason": "too many lookups are pending"}
     assert ("warning", "HTTP lookup failed", logged) in asking.world.log.events
     assert asking.world.count("sipherd:lookup_failures") == 1
@@ -291,7 +291,7 @@ def test_lookup_failure_has_a_description(tmp_path):
     asking.lookups.on_result(
         encode_http_result(asking.queries[0].lookup_id, 0, LOOKUP_RESPONSE_TOO_LARGE)
     )
-    (answer,) = asking.answers
+    (answer,) = asking.results
     assert (answer.ok, answer.failure) == (False, FAILURE_TEXTS[LOOKUP_RESPONSE_TOO_LARGE])
     assert answer.json("nothing") == "nothing"
 

@@ -99,7 +99,7 @@ UNAWAITED = {
 @pytest.mark.parametrize("name", UNAWAITED)
 def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
     """An unawaited `authorize()` is truthy and would accept every request."""
-    kit = guarded(tmp_path, UNAWAITED[name])
+    kit = authenticating_kit(tmp_path, UNAWAITED[name])
     (answer,) = kit.request("REGISTER", "sip:example.com", headers={"Contact": "<sip:a@192.0.2.1>"})
     assert answer.line == "500 Server Internal Error"
     assert kit.count("sipherd:policy_errors") == 1
@@ -108,7 +108,7 @@ def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
     assert kit.count("registrar:accepted_regs") == 0
 
 
-def guarded(directory: Path, body: str) -> PolicyKit:
+def authenticating_kit(directory: Path, body: str) -> PolicyKit:
     script = directory / "routing.py"
     script.write_text(
         "async def is_allowed(request):\n    return False\n"
@@ -127,7 +127,7 @@ def test_lookup_may_be_started_before_it_is_awaited(
         "asked = request.http_get('http://x/')\n    if await request.authorize() is None:\n"
         "        return\n    assert (await asked).status == 204\n    request.save()"
     )
-    kit = guarded(tmp_path, body)
+    kit = authenticating_kit(tmp_path, body)
     kit.web.answers["http://x/"] = (204, b"")
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
     aor = "sip:alice@example.com"
@@ -136,7 +136,7 @@ def test_lookup_may_be_started_before_it_is_awaited(
     assert not [each for each in kit.log if each.startswith("policy failed")]
 
 
-SENSELESS = {
+INVALID_CALLS = {
     "request.hide(call_id='a b')": "b'a b' is not a valid Call-ID prefix",
     "await request.http_get('ftp://192.0.2.80/')": "is not an http or https URL",
     "request.add_path()": "Path can be added only to a REGISTER",
@@ -165,7 +165,7 @@ SENSELESS = {
     "request.challenge()": "challenge() needs [auth] enabled = true",
     "await request.authorize()": "authorize() needs [auth] enabled = true",
 }
-LACKING = {
+DISABLED_FEATURE_CALLS = {
     "await request.sql_query('SELECT 1')": "this node has no databases",
     "await request.sql_execute('DELETE FROM calls')": "this node has no databases",
     "request.pipe('calls', 1)": "this node has no pipes",
@@ -185,14 +185,14 @@ def kit_with_failing_call(directory: Path, call: str, **options: Any) -> PolicyK
     return with_policy(directory, f"{call}\nrequest.reply(299)", **options)
 
 
-@pytest.mark.parametrize("call", SENSELESS)
+@pytest.mark.parametrize("call", INVALID_CALLS)
 def test_invalid_api_call_is_explained_in_log(tmp_path: Path, call: str) -> None:
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = kit_with_failing_call(
         tmp_path, call, profiles=[], gateways=gateways, routes={"030": ["north"]}
     )
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
-    assert SENSELESS[call] in kit.log[-1].replace("\\'", "'")
+    assert INVALID_CALLS[call] in kit.log[-1].replace("\\'", "'")
 
 
 def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
@@ -205,14 +205,14 @@ def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
     assert "[cluster] tags has no vip" in str(world.log.events)
 
 
-@pytest.mark.parametrize("call", LACKING)
+@pytest.mark.parametrize("call", DISABLED_FEATURE_CALLS)
 def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) -> None:
     kit = kit_with_failing_call(tmp_path, call)
     worker = kit.world.worker
     worker.features[PolicySqlClient] = worker.features[Ratelimit] = worker.features[Gateways] = None
     worker.features[PolicyServices].bans = worker.features[PolicyServices].custom_counters = None
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
-    assert LACKING[call] in kit.log[-1]
+    assert DISABLED_FEATURE_CALLS[call] in kit.log[-1]
 
 
 def test_distinct_errors_beyond_limit_share_one_counter() -> None:
@@ -236,7 +236,7 @@ def test_repeated_error_is_logged_at_powers_of_ten() -> None:
     ]
 
 
-DEEP = """
+DEEP_STACK_POLICY = """
 def down(depth, which, held):
     if depth:
         down(depth - 1, which, held)
@@ -249,7 +249,7 @@ def down(depth, which, held):
 def test_error_is_identified_and_logged_by_its_last_frames() -> None:
     """The call depth does not matter, and the locals of the frames are released."""
     script, names = "x" * 900, {"__name__": "proxy_rules"}
-    exec(compile(DEEP, script, "exec"), names)
+    exec(compile(DEEP_STACK_POLICY, script, "exec"), names)
     faults, noted = PolicyErrorCounter(), []
     for depth, which in ((20, 0), (30, 0), (20, 1)):
         with pytest.raises(KeyError) as raised:
@@ -265,6 +265,6 @@ def test_error_is_identified_and_logged_by_its_last_frames() -> None:
 
 
 def test_all_unawaited_calls_are_named_in_log(tmp_path):
-    kit = guarded(tmp_path, "request.sleep(1); request.http_get('http://192.0.2.80/')")
+    kit = authenticating_kit(tmp_path, "request.sleep(1); request.http_get('http://192.0.2.80/')")
     kit.request("OPTIONS", "sip:example.com")
     assert "missing await for sleep(), http_get()" in kit.log[-1]

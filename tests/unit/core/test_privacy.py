@@ -13,7 +13,7 @@ from tests.support.calls.bench import request, with_policy
 from tests.support.calls.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 
-HIDDEN = {"Privacy": "id", "P-Asserted-Identity": "<tel:+4930>"}
+WITHHELD_IDENTITY = {"Privacy": "id", "P-Asserted-Identity": "<tel:+4930>"}
 IDENTITY_HEADER_NAMES = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID")
 CARRIER = "198.51.100.50:5060"
 
@@ -26,7 +26,7 @@ def test_withheld_identity_is_sent_only_to_trusted_peers(
     carriers = {"north": {"uri": f"sip:{CARRIER}"}} if trusted == "gateway" else {}
     kit = PolicyKit(EXAMPLES.parent / "routing.py", gateways={"carriers": {"members": carriers}})
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=HIDDEN)
+    *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=WITHHELD_IDENTITY)
     assert invite.header("P-Asserted-Identity") is None
     if dies:
         gateways = kit.world.worker.features.get(Gateways)
@@ -34,13 +34,13 @@ def test_withheld_identity_is_sent_only_to_trusted_peers(
         kit.world.worker.features[Gateways] = gateways
     if trusted == "address":
         kit.add_address(0, "198.51.100.50", port=5060)
-    *_, answer = kit.answer(invite, status, headers={**HIDDEN, "Contact": "<sip:bob@10.0.0.7>"})
+    *_, answer = kit.answer(invite, status, headers={**WITHHELD_IDENTITY, "Contact": "<sip:bob@10.0.0.7>"})
     assert (answer.header("P-Asserted-Identity") is not None) == bool(trusted)
     assert (";callee=" in str(answer.header("Record-Route"))) == (status == 200), (
         "the callee's public address is still recorded"
     )
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
-    *_, answer = kit.answer(invite, status, headers={**HIDDEN, "Privacy": "none"})
+    *_, answer = kit.answer(invite, status, headers={**WITHHELD_IDENTITY, "Privacy": "none"})
     assert answer.header("P-Asserted-Identity") == "<tel:+4930>", "no privacy was requested"
 
 
@@ -50,7 +50,7 @@ def test_merged_challenge_does_not_leak_withheld_identity(tmp_path: Path, handle
     for host in (2, 3):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
     for invite in kit.request("INVITE", "sip:bob@example.com", source=CARRIER)[1:]:
-        *_, answer = kit.answer(invite, 401, headers={**HIDDEN, "WWW-Authenticate": "Digest a=b"})
+        *_, answer = kit.answer(invite, 401, headers={**WITHHELD_IDENTITY, "WWW-Authenticate": "Digest a=b"})
     assert len(answer.message.named(b"WWW-Authenticate")) == 2
     assert answer.header("P-Asserted-Identity") is None
 
@@ -64,7 +64,7 @@ def test_on_reply_does_not_leak_withheld_identity(
     kit = with_policy(tmp_path, "request.relay(request.lookup())", handler)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
-    twice = {**HIDDEN, "p-asserted-identity": "<sip:+4930@example.com>"}
+    twice = {**WITHHELD_IDENTITY, "p-asserted-identity": "<sip:+4930@example.com>"}
     *_, answer = kit.answer(invite, 200, headers=twice)
     assert (answer.header("X-Seen"), answer.header("P-Asserted-Identity")) == (seen, None)
 
@@ -160,7 +160,7 @@ def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, li
 
 def test_identity_is_kept_for_initial_request_to_non_phone_target(tmp_path: Path) -> None:
     kit = with_policy(tmp_path, "request.relay()")
-    *_, invite = kit.request("INVITE", "sip:bob@192.0.2.50", headers=HIDDEN)
+    *_, invite = kit.request("INVITE", "sip:bob@192.0.2.50", headers=WITHHELD_IDENTITY)
     assert invite.header("P-Asserted-Identity") == "<tel:+4930>"
 
 

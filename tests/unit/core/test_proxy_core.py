@@ -25,14 +25,14 @@ def broken(*_: Any) -> None:
     raise ZeroDivisionError("the resolver is broken")
 
 
-def far_down(*_: Any, calls: int = 30) -> None:
+def raise_deeply_nested(*_: Any, calls: int = 30) -> None:
     """Raise an exception whose traceback is longer than a log line."""
-    (lambda: far_down(calls=calls - 1) if calls else broken())()
+    (lambda: raise_deeply_nested(calls=calls - 1) if calls else broken())()
 
 
 def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
-    here = world(tmp_path, *OURS)
-    here.worker.resolve = far_down
+    here = world(tmp_path, *LISTENERS)
+    here.worker.resolve = raise_deeply_nested
     after = request("OPTIONS", uri="sip:example.com")
     cookie = here.worker.signer.route_cookie(after.call_id, after.from_tag).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
@@ -67,7 +67,7 @@ def test_notify_outside_call_is_record_routed(tmp_path, method, did, routes, mor
 
 
 def test_stun_binding_request_is_handled_on_sip_port(tmp_path):
-    here = world(tmp_path, *OURS)
+    here = world(tmp_path, *LISTENERS)
     ask = b"\x00\x01\x00\x00\x21\x12\xa4\x42" + b"transaction!"
     here.core.receive(ask, CALLER, 1)
     ((data, to, listener, transaction),) = here.layer.outbox
@@ -77,9 +77,9 @@ def test_stun_binding_request_is_handled_on_sip_port(tmp_path):
     assert here.count("sipherd:stun") == 1
 
 
-OURS = ("192.0.2.100:5060", "192.0.2.100:5070")
-REFUSED = {"sl:4xx_replies", "sl:sent_replies"}
-UNREAD = {"core:bad_msg_hdr", "sipherd:dropped_malformed"}
+LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
+REJECTION_COUNTERS = {"sl:4xx_replies", "sl:sent_replies"}
+PARSE_ERROR_COUNTERS = {"core:bad_msg_hdr", "sipherd:dropped_malformed"}
 
 
 @pytest.mark.parametrize(
@@ -92,20 +92,20 @@ UNREAD = {"core:bad_msg_hdr", "sipherd:dropped_malformed"}
         (
             request().data.replace(b"CSeq: 1", b"CSeq: one"),
             b"SIP/2.0 400 CSeq: ",
-            REFUSED | {"core:bad_msg_hdr", "core:err_requests", "sl:sent_err_replies"},
+            REJECTION_COUNTERS | {"core:bad_msg_hdr", "core:err_requests", "sl:sent_err_replies"},
         ),
-        (request("ACK").data.replace(b"CSeq: 1", b"CSeq: one"), b"", UNREAD),
-        (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"", UNREAD | {"core:bad_URIs_rcvd"}),
-        (b"SIP/2.0 200 OK\r\nCSeq: x\r\n\r\n", b"", UNREAD | {"core:err_replies"}),
+        (request("ACK").data.replace(b"CSeq: 1", b"CSeq: one"), b"", PARSE_ERROR_COUNTERS),
+        (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"", PARSE_ERROR_COUNTERS | {"core:bad_URIs_rcvd"}),
+        (b"SIP/2.0 200 OK\r\nCSeq: x\r\n\r\n", b"", PARSE_ERROR_COUNTERS | {"core:err_replies"}),
         (
             request("OPTIONS", uri="sip:a@b@example.com").data,
             b"SIP/2.0 400 ",
-            REFUSED | {"core:rcv_requests", "core:bad_URIs_rcvd", "sipherd:refusals_request"},
+            REJECTION_COUNTERS | {"core:rcv_requests", "core:bad_URIs_rcvd", "sipherd:refusals_request"},
         ),
     ],
 )
 def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, answer, counted):
-    here = world(tmp_path, *OURS)
+    here = world(tmp_path, *LISTENERS)
     # the sender listens on the port in its Via
     sent = here.deliver(data, address("192.0.2.1:40001"), 1)
     told = [(datagram.to, datagram.listener, datagram.data[: len(answer)]) for datagram in sent]

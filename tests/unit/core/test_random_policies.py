@@ -56,7 +56,7 @@ HEADERS = {
 }
 
 
-def policy_by(draw: random.Random) -> str:
+def random_policy(draw: random.Random) -> str:
     """Generate a random body for `on_request`."""
     lines = ["if request.method == 'REGISTER': return request.save()", "outcome = None"]
     for _ in range(draw.randint(1, 6)):
@@ -70,8 +70,8 @@ class RandomScenario(Phones):
     """One request to bob, who has desk phones and possibly a mobile that needs push."""
 
     def __init__(self, directory: Path, seed: int) -> None:
-        self.draw = draw = random.Random(seed)
-        self.policy, more = policy_by(draw), draw.choice(("", ON_REPLY))
+        self.rng = draw = random.Random(seed)
+        self.policy, more = random_policy(draw), draw.choice(("", ON_REPLY))
         sets = {"trunk": {"members": MEMBERS, "ringing_within": draw.choice((0, 2))}}
         self.kit = with_policy(
             directory, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"]
@@ -81,16 +81,16 @@ class RandomScenario(Phones):
         world.unreachable = {address(f"192.0.2.{draw.randrange(2, 20)}:5060")}
         self.due: list[tuple[float, float, Callable[[], list[Sent] | None]]] = []
         self.sent: list[Sent] = []
-        self.asked: dict[bytes, Sent] = {}  # keyed by branch, like the next two
+        self.requests: dict[bytes, Sent] = {}  # keyed by branch, like the next two
         self.ringing: set[bytes] = set()  # neither cancelled nor answered yet
         self.ended: set[bytes] = set()
         self.connect_phones(directory)
         self.method = draw.choice(("INVITE", "INVITE", "MESSAGE"))
         self.request = request(self.method, "sip:bob@example.com", "Contact: <sip:a@192.0.2.1>")
-        self.soon(self.call, 0)
-        self.soon(self.call)
+        self.schedule(self.call, 0)
+        self.schedule(self.call)
         if self.method == "INVITE" and draw.random() < 0.4:
-            self.soon(partial(world.deliver, build_cancel(self.request), CALLER))
+            self.schedule(partial(world.deliver, build_cancel(self.request), CALLER))
 
     def connect_phones(self, directory: Path) -> None:
         """Register most desk phones, and sometimes a mobile that disconnects and reconnects."""
@@ -99,24 +99,24 @@ class RandomScenario(Phones):
         self.flows.reset()
         self.prepare(1)
         for host, (user, q) in DESK_PHONES.items():
-            if self.draw.random() < 0.8:
+            if self.rng.random() < 0.8:
                 self.kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{host}", q=q)
-        if self.draw.random() < 0.4:
+        if self.rng.random() < 0.4:
             self.register()
-            self.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (self.draw.choice((200, 200, 410)), b"")
-            self.soon(self.sleep, self.draw.choice((0, 20)))
-            self.soon(self.register)
+            self.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (self.rng.choice((200, 200, 410)), b"")
+            self.schedule(self.sleep, self.rng.choice((0, 20)))
+            self.schedule(self.register)
 
-    def soon(self, act: Callable[[], list[Sent] | None], most: float = 20) -> None:
+    def schedule(self, act: Callable[[], list[Sent] | None], most: float = 20) -> None:
         """Schedule `act` within `most` seconds, usually much sooner."""
-        at = self.world.now + most * self.draw.random() ** 3
-        heapq.heappush(self.due, (at, self.draw.random(), act))
+        at = self.world.now + most * self.rng.random() ** 3
+        heapq.heappush(self.due, (at, self.rng.random(), act))
 
     def call(self) -> list[Sent]:
         """Send or retransmit the caller's request, unless it already has a final response."""
-        return [] if self.finals() else self.kit.receive(self.request.data)
+        return [] if self.final_statuses() else self.kit.receive(self.request.data)
 
-    def answer(self, asked: Sent, status: int, again: bool = False) -> list[Sent]:
+    def respond(self, asked: Sent, status: int, again: bool = False) -> list[Sent]:
         """Send a response from a phone, possibly twice, while its client transaction exists.
 
         A later response would be forwarded statelessly, as after a worker crash.
@@ -130,30 +130,30 @@ class RandomScenario(Phones):
             self.ringing.discard(branch)
         elif asked.message.method == "INVITE" and not again and asked.to.host != b"203.0.113.9":
             self.ringing.add(branch)  # a CANCEL cannot reach the disconnected mobile
-        if self.draw.random() < 0.2:
-            self.soon(partial(self.answer, asked, status, again=True))
+        if self.rng.random() < 0.2:
+            self.schedule(partial(self.respond, asked, status, again=True))
         return self.kit.answer(asked, status, headers=HEADERS.get(status))
 
     def schedule_responses(self, sent: list[Sent]) -> None:
         """Schedule random responses to the new requests in `sent`."""
         self.sent += sent
         for datagram in sent:
-            message, choice = datagram.message, self.draw.choice
-            sent_message = self.asked.get(message.branch)
+            message, choice = datagram.message, self.rng.choice
+            sent_message = self.requests.get(message.branch)
             if sent_message is not None and datagram.data.startswith(b"CANCEL"):
                 self.ringing.discard(message.branch)
-                self.soon(partial(self.kit.answer, datagram, choice((200, 200, 481))), 1)
-                self.soon(partial(self.answer, sent_message, choice((487, 487, 487, 200, 0))), 2)
+                self.schedule(partial(self.kit.answer, datagram, choice((200, 200, 481))), 1)
+                self.schedule(partial(self.respond, sent_message, choice((487, 487, 487, 200, 0))), 2)
             elif sent_message is None and datagram.data.startswith(
                 (b"INVITE", b"MESSAGE", b"OPTIONS")
             ):
-                self.asked[message.branch] = datagram
-                self.soon(partial(self.answer, datagram, choice((0, 0, 100, 180, 180, 183))), 5)
-                self.soon(partial(self.answer, datagram, choice(FINALS)), choice((1, 10, 50)))
+                self.requests[message.branch] = datagram
+                self.schedule(partial(self.respond, datagram, choice((0, 0, 100, 180, 180, 183))), 5)
+                self.schedule(partial(self.respond, datagram, choice(FINALS)), choice((1, 10, 50)))
         if self.world.dns_queries:
-            self.soon(self.world.complete_dns_queries, 3)
+            self.schedule(self.world.complete_dns_queries, 3)
 
-    def finals(self) -> list[int]:
+    def final_statuses(self) -> list[int]:
         """Return the final statuses that the caller has received, without retransmissions."""
         got = {one.data: one.message for one in self.sent if one.to == CALLER}.values()
         return [one.status for one in got if one.status >= 200 and one.cseq_method == self.method]
@@ -171,7 +171,7 @@ class RandomScenario(Phones):
             if self.due and self.due[0][0] <= world.now:
                 self.schedule_responses((heapq.heappop(self.due)[2]() or []) + world.collect())
         assert [event for event in world.log.events if event[0] == "error"] == []
-        finals = self.finals()
+        finals = self.final_statuses()
         if self.method == "INVITE":  # RFC 3261 §16.7 step 5: every 2xx is forwarded
             assert finals or "drop" in self.policy
             assert set(finals[1:]) <= {200}

@@ -22,9 +22,9 @@ from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
 EXAMPLES = Path(__file__).parents[3] / "conf" / "examples"
-DEFAULT = EXAMPLES.parent / "routing.py"
+DEFAULT_POLICY = EXAMPLES.parent / "routing.py"
 ALICE, BOB = address("192.0.2.1:5060"), "sip:bob@example.com"
-REFUSALS = "sipherd:refusals_"
+REJECTION_COUNTER_PREFIX = "sipherd:refusals_"
 CARRIERS = {
     "carriers": {
         "order": "listed",
@@ -50,14 +50,14 @@ def rejection_fields(kit: PolicyKit) -> tuple[Any, ...]:
     return tuple(last[name] for name in ("code", "refused_by", "phrase", "hung_up", "gateways"))
 
 
-def counted(kit: PolicyKit) -> dict[str, int]:
+def rejection_counts(kit: PolicyKit) -> dict[str, int]:
     """Return the rejection counters that are not 0."""
     counters = kit.world.worker.counters
     found = {name: counters.get(column) for name, column in COLUMN_BY_NAME.items()}
-    return {name.removeprefix(REFUSALS): n for name, n in found.items() if n and REFUSALS in name}
+    return {name.removeprefix(REJECTION_COUNTER_PREFIX): n for name, n in found.items() if n and REJECTION_COUNTER_PREFIX in name}
 
 
-def written(tmp_path: Path, body: str, **options: Any) -> PolicyKit:
+def kit_with_policy(tmp_path: Path, body: str, **options: Any) -> PolicyKit:
     return with_policy(tmp_path, body, profiles=["caller"], **options)
 
 
@@ -99,14 +99,14 @@ def test_rejection_by_another_server_names_that_server():
 
 
 def test_long_number_and_reason_phrase_are_truncated_in_cdr(tmp_path):
-    kit = written(tmp_path, "request.create_dialog()\nrequest.relay()")
+    kit = kit_with_policy(tmp_path, "request.create_dialog()\nrequest.relay()")
     kit.answer(kit.request("INVITE", f"sip:{'1' * 201}@192.0.2.2:7")[-1], 404, "N" * 201)
     assert records(kit)[-1]["number"] == "1" * 200
     assert rejection_fields(kit)[:3] == (404, "server 192.0.2.2:7", "N" * 200)
 
 
 def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
-    kit = written(
+    kit = kit_with_policy(
         tmp_path,
         """
         request.create_dialog()
@@ -129,7 +129,7 @@ def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
     kit.hang_up()
     kit.advance(60)
     assert rejection_fields(kit)[3] == "caller"
-    assert counted(kit) == {"phone": 1, "no_phone": 1, "no_answer": 1}
+    assert rejection_counts(kit) == {"phone": 1, "no_phone": 1, "no_answer": 1}
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
     ],
 )
 def test_failed_limit_check_is_recorded_as_rejection_cause(check, who, tmp_path):
-    kit = written(
+    kit = kit_with_policy(
         tmp_path,
         f"""
         request.create_dialog()
@@ -156,7 +156,7 @@ def test_failed_limit_check_is_recorded_as_rejection_cause(check, who, tmp_path)
 
 def test_empty_lookup_is_cause_only_of_not_found_statuses(tmp_path):
     body = "request.create_dialog()\nrequest.lookup()\nrequest.reply(int(request.uri.user))"
-    kit, who = written(tmp_path, body), {}
+    kit, who = kit_with_policy(tmp_path, body), {}
     for status in (403, 404, 410, 480, 486, 600, 604):
         kit.request("INVITE", f"sip:{status}@example.com")
         who.setdefault(rejection_fields(kit)[1], []).append(status)
@@ -164,28 +164,28 @@ def test_empty_lookup_is_cause_only_of_not_found_statuses(tmp_path):
 
 
 def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
-    kit = written(tmp_path, "request.create_dialog()\nraise ValueError")
+    kit = kit_with_policy(tmp_path, "request.create_dialog()\nraise ValueError")
     kit.request("INVITE", BOB)
     assert rejection_fields(kit)[:2] == (500, "fault")
-    kit = written(tmp_path, "request.create_dialog()\nrequest.relay()")
+    kit = kit_with_policy(tmp_path, "request.create_dialog()\nrequest.relay()")
     kit.request("INVITE", BOB, headers={"Proxy-Require": "telepathy"})
     assert rejection_fields(kit)[:2] == (420, "request")
     track, wait = "request.create_dialog()", "await request.sleep(1)"
     for body in (f"{wait}\n{track}", f"{track}\n{wait}"):
-        kit = written(tmp_path, body)
+        kit = kit_with_policy(tmp_path, body)
         kit.request("INVITE", BOB)
         kit.hang_up()
         kit.advance(1)
-        assert (rejection_fields(kit)[3], counted(kit)) == ("caller", {}), (
+        assert (rejection_fields(kit)[3], rejection_counts(kit)) == ("caller", {}), (
             "a cancelled call is not counted as rejected"
         )
     fill_pending_slots(kit.world.worker.pending_operations)
     kit.request("INVITE", BOB)
-    assert (rejection_fields(kit)[:2], counted(kit)) == ((503, "overload"), {"overload": 1})
+    assert (rejection_fields(kit)[:2], rejection_counts(kit)) == ((503, "overload"), {"overload": 1})
 
 
 def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
-    kit = written(
+    kit = kit_with_policy(
         tmp_path,
         """
         request.create_dialog()
@@ -202,7 +202,7 @@ def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
 
 
 def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
-    kit = written(
+    kit = kit_with_policy(
         tmp_path, "request.create_dialog()\nawait request.relay()\nawait request.sleep(9)"
     )
     kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 486)
@@ -211,13 +211,13 @@ def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
 
 
 def test_cdr_of_dropped_call_keeps_dialled_number(tmp_path):
-    kit = written(tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()")
+    kit = kit_with_policy(tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()")
     kit.answer(kit.request("INVITE", "sip:49@192.0.2.2")[-1], 486)
     assert records(kit)[-1]["number"] == "49"
 
 
 def test_in_dialog_rejection_is_not_counted_as_call_rejection(tmp_path):
-    kit = written(
+    kit = kit_with_policy(
         tmp_path,
         """
         request.record_route()
@@ -229,7 +229,7 @@ def test_in_dialog_rejection_is_not_counted_as_call_rejection(tmp_path):
     )
     answer = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)[-1]
     assert kit.follow_up(answer, "INFO")[-1].message.status == 403
-    assert (kit.log, counted(kit)) == ([], {})
+    assert (kit.log, rejection_counts(kit)) == ([], {})
 
 
 def test_gateway_with_best_response_is_listed_last():
@@ -241,7 +241,7 @@ def test_gateway_with_best_response_is_listed_last():
 
 
 def test_rejected_reinvite_is_not_a_failed_call():
-    kit = PolicyKit(DEFAULT)
+    kit = PolicyKit(DEFAULT_POLICY)
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     answer = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
     assert kit.answer(kit.follow_up(answer, "INVITE")[-1], 488)[-1].message.status == 488
@@ -309,12 +309,12 @@ def test_cancel_while_policy_waits_is_not_a_rejection(tmp_path):
     kit = with_policy(tmp_path, "await request.sleep(1); request.relay()")
     kit.request("INVITE", BOB)
     assert [datagram.message.status for datagram in kit.hang_up()] == [200, 487]
-    assert counted(kit) == {}
+    assert rejection_counts(kit) == {}
 
 
 @pytest.mark.parametrize(("profiles", "times"), [(None, 1), ([], 0)])
 def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
-    kit = PolicyKit(DEFAULT, profiles=profiles)
+    kit = PolicyKit(DEFAULT_POLICY, profiles=profiles)
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     wall_ms = kit.world.worker.wall_ms
     kit.answer(kit.request("INVITE", BOB)[-1], 486)

@@ -89,17 +89,17 @@ class PathPair:
         assert found[0] == found[1]
         return found[0]
 
-    def same(self, text: str) -> tuple[bool, int]:
+    def compare_paths(self, text: str) -> tuple[bool, int]:
         """Deliver an ACK to both nodes; return (fast path taken, number of messages sent)."""
         usual, general = self.worlds
         ack = parse(text.encode())
-        before = seen(usual)
+        before = snapshot(usual)
         taken = forward_ack_fast(usual.worker, ack, ALICE, 0)
         if not taken:
-            assert seen(usual) == before
+            assert snapshot(usual) == before
             handle_unmatched_ack(make_request(usual.worker, ack, ALICE, 0), False)
         handle_unmatched_ack(make_request(general.worker, parse(text.encode()), ALICE, 0), False)
-        assert seen(usual) == seen(general)
+        assert snapshot(usual) == snapshot(general)
         sent = [
             [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
         ]
@@ -107,7 +107,7 @@ class PathPair:
         return taken, len(sent[0])
 
 
-def seen(world: World) -> tuple[object, ...]:
+def snapshot(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that an ACK may change."""
     counts = [
         world.counters.get(counters.column_of(at)) for at in range(len(counters.COUNTER_NAMES))
@@ -119,8 +119,8 @@ def seen(world: World) -> tuple[object, ...]:
 @pytest.mark.parametrize("contact", [PLAIN, INSIDE])
 def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
     path_pair = PathPair(tmp_path, contact, tracked=tracked)
-    assert path_pair.same(path_pair.ack) == (True, 1)
-    assert path_pair.same(path_pair.ack) == (True, 1)  # the ACK for a retransmitted 2xx
+    assert path_pair.compare_paths(path_pair.ack) == (True, 1)
+    assert path_pair.compare_paths(path_pair.ack) == (True, 1)  # the ACK for a retransmitted 2xx
 
 
 @pytest.mark.parametrize(
@@ -142,4 +142,4 @@ def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
 def test_unusual_ack_is_forwarded_identically(tmp_path, old, new, taken, sent):
     path_pair = PathPair(tmp_path, PLAIN, tracked=False)
     assert old in path_pair.ack
-    assert path_pair.same(path_pair.ack.replace(old, new, 1)) == (taken, sent)
+    assert path_pair.compare_paths(path_pair.ack.replace(old, new, 1)) == (taken, sent)

@@ -86,7 +86,7 @@ CHANGES = [  # edits to an ordinary response
 ]
 
 
-def policy_that(dialogs: DialogSettings | None) -> Policy | None:
+def policy_for(dialogs: DialogSettings | None) -> Policy | None:
     """Return None (the default policy), or with `dialogs` one that stores SDP for re-INVITE
     pings.
     """
@@ -120,7 +120,7 @@ class PathPair:
         self.worlds = []
         for name in ("usual", "general"):
             (directory / name).mkdir(parents=True)
-            self.worlds.append(World(directory / name, policy_that(dialogs), dialogs=dialogs))
+            self.worlds.append(World(directory / name, policy_for(dialogs), dialogs=dialogs))
         self.alice, self.bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
         self.listener = 0
         if by_stream:
@@ -149,7 +149,7 @@ class PathPair:
         sent = self.alice.request(method, "sip:bob@example.com", headers=self.vias)
         return self.to_both(sent, self.alice)[-1]
 
-    def answer(self, request: Message, status: int, changes: list[tuple[str, str]]) -> bytes:
+    def build_response(self, request: Message, status: int, changes: list[tuple[str, str]]) -> bytes:
         """Build bob's response to `request`, with the text replacements in `changes` applied."""
         self.bob.received.append(request)
         text = self.bob.reply(status, request.method, contact=self.contact).decode()
@@ -157,18 +157,18 @@ class PathPair:
             text = text.replace(old, new, 1)
         return text.encode()
 
-    def same(self, data: bytes) -> bool:
+    def compare_paths(self, data: bytes) -> bool:
         """Deliver a response to both nodes; return True if the fast path handled it."""
         from proxy.core.fast_response import forward_response_fast
 
         usual, general = self.worlds
-        before = seen(usual)
+        before = snapshot(usual)
         taken = forward_response_fast(usual.worker, data, self.listener)
         if not taken:
-            assert seen(usual) == before, data
+            assert snapshot(usual) == before, data
             usual.core.receive(b"\r\n" + data, self.bob.at, self.listener)
         general.core.receive(b"\r\n" + data, self.bob.at, self.listener)
-        assert seen(usual) == seen(general), data
+        assert snapshot(usual) == snapshot(general), data
         sent = [
             [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
         ]
@@ -176,7 +176,7 @@ class PathPair:
         return taken
 
 
-def seen(world: World) -> tuple[object, ...]:
+def snapshot(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that a response may change."""
     layer = world.layer
     states = [
@@ -207,9 +207,9 @@ def test_ordinary_response_takes_fast_path(
     path_pair = PathPair(tmp_path, contact, vias, by_stream)
     request = path_pair.call(method)
     for status in (100, 180, 183, 200):
-        assert path_pair.same(path_pair.answer(request, status, []))
+        assert path_pair.compare_paths(path_pair.build_response(request, status, []))
     # retransmission: the request state is already gone
-    assert not path_pair.same(path_pair.answer(request, 200, []))
+    assert not path_pair.compare_paths(path_pair.build_response(request, 200, []))
 
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
@@ -218,14 +218,14 @@ def test_response_to_bye_is_forwarded_identically(
     tmp_path: Path, contact: str, by_stream: bool
 ) -> None:
     path_pair = PathPair(tmp_path, contact, "", by_stream)
-    answer = path_pair.answer(path_pair.call(), 200, [])
-    assert path_pair.same(answer)
+    answer = path_pair.build_response(path_pair.call(), 200, [])
+    assert path_pair.compare_paths(answer)
     path_pair.alice.enter_dialog(parse(answer), caller=True)
     bye = path_pair.to_both(path_pair.alice.in_dialog("BYE"), path_pair.alice)[-1]
     elsewhere = [("sip:bob@", "sip:bob@192.0.2.7;x=")]
-    assert not path_pair.same(path_pair.answer(bye, 200, elsewhere))
+    assert not path_pair.compare_paths(path_pair.build_response(bye, 200, elsewhere))
     bye = path_pair.to_both(path_pair.alice.in_dialog("BYE"), path_pair.alice)[-1]
-    assert path_pair.same(path_pair.answer(bye, 200, []))
+    assert path_pair.compare_paths(path_pair.build_response(bye, 200, []))
 
 
 @pytest.mark.parametrize("contact", ["sip:bob@192.0.2.2:5060", INSIDE])
@@ -236,7 +236,7 @@ def test_ordinary_responses_update_dialog_identically(
     path_pair = PathPair(tmp_path, contact, "", by_stream, DialogSettings(enabled=True))
     request = path_pair.call()
     for status in (100, 180, 183, 200):
-        assert path_pair.same(path_pair.answer(request, status, []))
+        assert path_pair.compare_paths(path_pair.build_response(request, status, []))
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -248,25 +248,25 @@ def test_unusual_responses_update_dialog_identically(
     )
     request = path_pair.call()
     for status in (180, 200):
-        path_pair.same(path_pair.answer(request, status, [change]))
+        path_pair.compare_paths(path_pair.build_response(request, status, [change]))
 
 
 @pytest.mark.parametrize("status", [302, 486, 503, 603])
 def test_failure_response_takes_general_path(tmp_path: Path, status: int) -> None:
     path_pair = PathPair(tmp_path, INSIDE)
     request = path_pair.call()
-    assert not path_pair.same(path_pair.answer(request, status, []))
-    assert not path_pair.same(path_pair.answer(request, 200, []))
+    assert not path_pair.compare_paths(path_pair.build_response(request, status, []))
+    assert not path_pair.compare_paths(path_pair.build_response(request, 200, []))
 
 
 def test_responses_after_cancel_are_forwarded_identically(tmp_path: Path) -> None:
     path_pair = PathPair(tmp_path, INSIDE)
     request = path_pair.call()
-    path_pair.same(path_pair.answer(request, 180, []))
+    path_pair.compare_paths(path_pair.build_response(request, 180, []))
     sent = path_pair.to_both(path_pair.alice.cancel(), path_pair.alice)
     cancel = next(one for one in sent if one.is_request)
-    assert not path_pair.same(path_pair.answer(cancel, 200, []))
-    path_pair.same(path_pair.answer(request, 200, []))  # the 200 has crossed the CANCEL
+    assert not path_pair.compare_paths(path_pair.build_response(cancel, 200, []))
+    path_pair.compare_paths(path_pair.build_response(request, 200, []))  # the 200 has crossed the CANCEL
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -277,7 +277,7 @@ def test_random_responses_are_forwarded_identically(tmp_path_factory, data: st.D
     request = path_pair.call(data.draw(st.sampled_from(["INVITE", "MESSAGE"])))
     some = st.lists(st.sampled_from(CHANGES), max_size=3)
     for status in data.draw(st.lists(st.sampled_from([99, 100, 180, 200, 202, 486]), max_size=4)):
-        path_pair.same(path_pair.answer(request, status, data.draw(some)))
+        path_pair.compare_paths(path_pair.build_response(request, status, data.draw(some)))
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -288,4 +288,4 @@ def test_each_unusual_response_is_forwarded_identically(
     path_pair = PathPair(tmp_path, "sip:bob@192.0.2.2:5060", "", by_stream)
     request = path_pair.call()
     for status in (180, 200):
-        path_pair.same(path_pair.answer(request, status, [change]))
+        path_pair.compare_paths(path_pair.build_response(request, status, [change]))

@@ -27,8 +27,8 @@ from tests.support.calls.call_messages import response
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World, address
 
-OURS = "<sip:192.0.2.100:5060;lr>"
-THEIRS = "<sip:192.0.2.60;lr>"
+OUR_ROUTE = "<sip:192.0.2.100:5060;lr>"
+OTHER_ROUTE = "<sip:192.0.2.60;lr>"
 
 
 def cookie_of(here: World, message: Message) -> str:
@@ -38,11 +38,11 @@ def cookie_of(here: World, message: Message) -> str:
 @pytest.mark.parametrize(
     ("route", "left"),
     [
-        (OURS, []),
-        (f"{OURS}, {THEIRS}", [THEIRS]),
-        (f"{OURS}|Route: {OURS}, {THEIRS}", [THEIRS]),
-        (f"{OURS}, {OURS}, {OURS}, {THEIRS}", [THEIRS]),
-        (f"{THEIRS}, {OURS}", [THEIRS, OURS]),
+        (OUR_ROUTE, []),
+        (f"{OUR_ROUTE}, {OTHER_ROUTE}", [OTHER_ROUTE]),
+        (f"{OUR_ROUTE}|Route: {OUR_ROUTE}, {OTHER_ROUTE}", [OTHER_ROUTE]),
+        (f"{OUR_ROUTE}, {OUR_ROUTE}, {OUR_ROUTE}, {OTHER_ROUTE}", [OTHER_ROUTE]),
+        (f"{OTHER_ROUTE}, {OUR_ROUTE}", [OTHER_ROUTE, OUR_ROUTE]),
         ("<sip:example.com;lr>", []),
         # a URI with a user part is not the proxy
         ("<sip:bob@192.0.2.100;lr>", ["<sip:bob@192.0.2.100;lr>"]),
@@ -59,9 +59,9 @@ def test_route_cookie_is_valid_in_both_directions(tmp_path):
     cookie = cookie_of(here, request())
     ours = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     assert remove_own_routes(relay_of(here, request("BYE", headers=ours, to_tag="b")))
-    further = relay_of(here, request("BYE", headers=f"{ours}|Route: {OURS}, {THEIRS}", to_tag="b"))
+    further = relay_of(here, request("BYE", headers=f"{ours}|Route: {OUR_ROUTE}, {OTHER_ROUTE}", to_tag="b"))
     assert remove_own_routes(further)
-    assert further.get_remaining_routes() == [THEIRS.encode()]
+    assert further.get_remaining_routes() == [OTHER_ROUTE.encode()]
     turned = request("BYE", headers=ours, to_tag="b").data.replace(b"tag=a", b"tag=x")
     turned = turned.replace(b"tag=b", b"tag=a")
     assert remove_own_routes(relay_of(here, parse(turned)))
@@ -75,7 +75,7 @@ def test_route_cookie_is_valid_in_both_directions(tmp_path):
 def test_invalid_route_cookie_is_rejected(tmp_path, value):
     here = world(tmp_path)
     value = value.format(cookie_of(here, request()))
-    headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OURS}"
+    headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OUR_ROUTE}"
     assert not remove_own_routes(relay_of(here, request("BYE", headers=headers)))
 
 
@@ -102,21 +102,21 @@ def test_last_route_from_strict_router_is_target_even_if_local(tmp_path, mark, h
 def test_request_from_strict_router_is_restored(tmp_path):
     here = world(tmp_path)
     uri = f"sip:192.0.2.100:5060;lr;k={cookie_of(here, request())}"
-    headers = f"Route: {THEIRS}, <sip:bob@192.0.2.2>"
+    headers = f"Route: {OTHER_ROUTE}, <sip:bob@192.0.2.2>"
     relay = relay_of(here, request("BYE", uri=uri, headers=headers, to_tag="b"))
     assert remove_own_routes(relay)
     assert relay.request_uri == b"sip:bob@192.0.2.2"
-    assert relay.get_remaining_routes() == [THEIRS.encode()]
+    assert relay.get_remaining_routes() == [OTHER_ROUTE.encode()]
 
 
 @pytest.mark.parametrize(
     "uri", ["sip:192.0.2.100", "sip:192.0.2.7;lr;k=0123456789abcdef", "sip:bob@192.0.2.100;k=1"]
 )
 def test_request_to_server_with_route_is_not_strict_routing(tmp_path, uri):
-    relay = relay_of(world(tmp_path), request(uri=uri, headers=f"Route: {THEIRS}"))
+    relay = relay_of(world(tmp_path), request(uri=uri, headers=f"Route: {OTHER_ROUTE}"))
     assert not remove_own_routes(relay)
     assert relay.request_uri == uri.encode()
-    assert relay.get_remaining_routes() == [THEIRS.encode()]
+    assert relay.get_remaining_routes() == [OTHER_ROUTE.encode()]
 
 
 def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
@@ -161,7 +161,7 @@ def test_call_is_matched_by_dialog_id_after_secret_change(tmp_path, side, from_c
     flow = Flow(tmp_path)
     phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
     flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
-    bye = re.sub(rb";k=\w+>", f">, {OURS}".encode(), flow.phones[side].in_dialog("BYE"))
+    bye = re.sub(rb";k=\w+>", f">, {OUR_ROUTE}".encode(), flow.phones[side].in_dialog("BYE"))
     relay = relay_of(flow.world, parse(bye))
     assert remove_own_routes(relay)
     assert (relay.did.decode(), relay.from_caller) == (flow.placeholders["{did}"], from_caller)

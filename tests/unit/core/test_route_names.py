@@ -17,7 +17,7 @@ NAMES = {
     b"other.example.net": (address("192.0.2.66:5060"),),
     b"beside.example.net": (address("192.0.2.100:5070"),),
 }
-OURS = "<sip:sip1.example.net;lr>"
+OUR_ROUTE = "<sip:sip1.example.net;lr>"
 
 
 @pytest.fixture
@@ -32,13 +32,13 @@ def world(tmp_path: Path) -> World:
 @pytest.mark.parametrize(
     ("route", "answer"),
     [
-        (OURS, "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
-        (f"{OURS}, <sip:192.0.2.100;lr>", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
-        (f"{OURS}, {OURS}, {OURS}", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
+        (OUR_ROUTE, "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
+        (f"{OUR_ROUTE}, <sip:192.0.2.100;lr>", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
+        (f"{OUR_ROUTE}, {OUR_ROUTE}, {OUR_ROUTE}", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
         ("<sip:other.example.net;lr>", "192.0.2.1:5060 403 Preload Route denied"),
         ("<sip:beside.example.net;lr>", "192.0.2.1:5060 403 Preload Route denied"),
         ("<sip:nobody.example.net;lr>", "192.0.2.1:5060 403 Preload Route denied"),
-        (f"{OURS}, <sip:192.0.2.66;lr>", "192.0.2.1:5060 403 Preload Route denied"),
+        (f"{OUR_ROUTE}, <sip:192.0.2.66;lr>", "192.0.2.1:5060 403 Preload Route denied"),
     ],
 )
 def test_initial_request_with_preloaded_route(world, route, answer, waits):
@@ -79,7 +79,7 @@ def test_route_with_user_or_unsupported_transport_is_not_local(world, named):
 def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
     world.delays_dns = True
     alice = ScriptedPhone("alice", ALICE)
-    invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {OURS}")
+    invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
     world.deliver(invite, ALICE)
     assert [one.line for one in world.wait(2.1)] == ["403 Preload Route denied"]
 
@@ -90,7 +90,7 @@ def test_pending_route_lookups_are_limited(world, monkeypatch):
     world.delays_dns = True
     alice = ScriptedPhone("alice", ALICE)
     for number in range(MAX_PENDING_LOOKUPS + 1):
-        message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OURS}")
+        message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
         sent = [one.line for one in world.deliver(message, ALICE)]
         assert sent == ["403 Preload Route denied"] * (number == MAX_PENDING_LOOKUPS)
     world.complete_dns_queries()
@@ -100,12 +100,12 @@ def test_pending_route_lookups_are_limited(world, monkeypatch):
 def test_completed_route_lookups_do_not_count_against_limit(world):
     alice = ScriptedPhone("alice", ALICE)
     for _ in range(MAX_PENDING_LOOKUPS + 1):
-        message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OURS}")
+        message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
         (sent,) = world.deliver(message, ALICE)
         assert (sent.to, sent.header("Route")) == (BOB, None)
 
 
-@pytest.mark.parametrize("ours", [OURS, "<sip:192.0.2.100;lr>"])
+@pytest.mark.parametrize("ours", [OUR_ROUTE, "<sip:192.0.2.100;lr>"])
 def test_complete_call_with_outbound_proxy_route(world, ours):
     alice, bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {ours}")

@@ -16,16 +16,16 @@ from tests.support.features.gateway_calls import callee_sends
 from workers.testing.fake_worker import WALL_MS, address
 from workers.testing.policy_kit import PolicyKit
 
-OURS = ("192.0.2.100:5060", "198.51.100.1:5060")
+LISTENERS = ("192.0.2.100:5060", "198.51.100.1:5060")
 BOB = "sip:bob@198.51.100.2:5060"
 BEHIND_NAT = {"Contact": "<sip:bob@10.0.0.7>"}
-WANDERED = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
+SPIRAL_VIAS = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
 
 
 def kit_of(directory: Path, profiles: list[str] | None = None) -> PolicyKit:
     """Return a record-routing `PolicyKit` that reaches Bob through its second listener."""
     policy = "request.record_route()\nrequest.relay()"
-    return with_policy(directory, policy, listeners=OURS, profiles=profiles)
+    return with_policy(directory, policy, listeners=LISTENERS, profiles=profiles)
 
 
 @pytest.mark.parametrize("dies", [False, True])
@@ -73,7 +73,7 @@ def test_stateful_contact_fix_applies_only_to_untracked_calls(tmp_path, profiles
 
 @pytest.mark.parametrize(
     ("vias", "headers", "goes"),
-    [([], "", True), (WANDERED, "", False), ([], "Max-Breadth: 0", False)],
+    [([], "", True), (SPIRAL_VIAS, "", False), ([], "Max-Breadth: 0", False)],
 )
 def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(tmp_path, vias, headers, goes):
     here = world(tmp_path)
@@ -86,7 +86,7 @@ def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(tmp_path, vias, h
 
 @pytest.mark.parametrize(("more", "ways"), [(["[2001:db8::100]:5060"], [1]), ([], [])])
 def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, ways):
-    here = world(tmp_path, OURS[0], *more)
+    here = world(tmp_path, LISTENERS[0], *more)
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     ack = request("ACK", "sip:bob@[2001:db8::2]", route, to_tag="b").data
@@ -158,11 +158,11 @@ def test_response_after_crash_goes_to_previous_hop_and_updates_dialog(tmp_path):
     kit.world.wait(0.25)
     assert [datagram.to for datagram in kit.answer(invite, 200)] == [CALLER]
     (record,) = records(kit.world.dialog_table)
-    assert (record.callees[0].socket, record.answered_ms) == (OURS[1].encode(), WALL_MS + 250)
+    assert (record.callees[0].socket, record.answered_ms) == (LISTENERS[1].encode(), WALL_MS + 250)
 
 
 def test_stateless_cancel_skips_phone_that_does_not_allow_invite(tmp_path):
-    here, bob = world(tmp_path, *OURS), ScriptedPhone("bob", address("192.0.2.2:5060"))
+    here, bob = world(tmp_path, *LISTENERS), ScriptedPhone("bob", address("192.0.2.2:5060"))
     here.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
     cancel = request("CANCEL", uri="sip:bob@example.com").data
     (sent,) = here.deliver(cancel, address("192.0.2.1:40001"), 1)
@@ -202,11 +202,11 @@ def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, st
     assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
 
 
-HIDING = "request.hide(True)\nrequest.relay()"
+HIDING_POLICY = "request.hide(True)\nrequest.relay()"
 
 
 def test_cancel_keeps_hidden_call_id_after_policy_stops_hiding(tmp_path):
-    kit = with_policy(tmp_path, HIDING, profiles=[])
+    kit = with_policy(tmp_path, HIDING_POLICY, profiles=[])
     kit.register("sip:alice@example.com", "sip:alice@192.0.2.1:5060")
     invite = kit.request("INVITE", BOB)[-1]
     kit.answer(invite, 180)
@@ -217,7 +217,7 @@ def test_cancel_keeps_hidden_call_id_after_policy_stops_hiding(tmp_path):
 
 
 def test_reinvite_in_topology_hidden_call_is_cancelled_after_crash(tmp_path):
-    kit = with_policy(tmp_path, HIDING)
+    kit = with_policy(tmp_path, HIDING_POLICY)
     invite = kit.request("INVITE", BOB)[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
     again = callee_sends(kit, invite, "INVITE", 1)[-1]
@@ -227,7 +227,7 @@ def test_reinvite_in_topology_hidden_call_is_cancelled_after_crash(tmp_path):
 
 
 def test_rewritten_contact_reaches_phone_outside_dialog(tmp_path):
-    kit = with_policy(tmp_path, HIDING)
+    kit = with_policy(tmp_path, HIDING_POLICY)
     (answer,) = kit.answer(kit.request("INVITE", BOB)[-1], 200)
     (sent,) = kit.request("OPTIONS", str(answer.header("Contact")).strip("<>"))
     assert str(sent) == f"198.51.100.2:5060 OPTIONS {BOB}"
@@ -252,7 +252,7 @@ def test_late_failure_from_abandoned_address_is_dropped(tmp_path, first, method,
 
 
 def test_topology_hidden_call_keeps_listener_of_each_party(tmp_path):
-    kit = with_policy(tmp_path, HIDING, listeners=OURS)
+    kit = with_policy(tmp_path, HIDING_POLICY, listeners=LISTENERS)
     invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="198.51.100.2:5060", listener=1)[-1]
     (answer,) = kit.answer(invite, 200)
     (info,) = kit.follow_up(answer, "UPDATE", listener=1)

@@ -15,7 +15,7 @@ from tests.support.calls.bench import with_policy
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
 
-SHIPPED = Path(__file__).parents[3] / "conf" / "routing.py"
+DEFAULT_POLICY = Path(__file__).parents[3] / "conf" / "routing.py"
 ALICE, BOB, OUTSIDE = "192.0.2.1:5060", "192.0.2.2:5060", "203.0.113.8:40001"
 SOFTPHONE = "sip:carol-0x55d2@192.168.1.7:5060"
 CLOSED = b"198.51.100.1:1;transport=tcp;flow=5"
@@ -23,7 +23,7 @@ CLOSED = b"198.51.100.1:1;transport=tcp;flow=5"
 
 @pytest.fixture
 def kit() -> PolicyKit:
-    policy_kit = PolicyKit(SHIPPED, profiles=[])
+    policy_kit = PolicyKit(DEFAULT_POLICY, profiles=[])
     policy_kit.register("sip:carol@example.com", SOFTPHONE, source=OUTSIDE)
     return policy_kit
 

@@ -16,7 +16,7 @@ ALICE = address("192.0.2.1:5060")
 LINE = "INVITE sip:bob@192.0.2.2:5060"
 
 
-def answers_after(pause: float, directory: Path, then: int) -> list[str]:
+def responses_after(pause: float, directory: Path, then: int) -> list[str]:
     """Return the messages sent for an INVITE whose policy sleeps for `pause` seconds."""
 
     async def on_request(request: Request) -> None:
@@ -47,7 +47,7 @@ def answers_after(pause: float, directory: Path, then: int) -> list[str]:
     ],
 )
 def test_100_is_delayed_three_seconds_while_policy_waits(tmp_path, pause, then, heard):
-    assert answers_after(pause, tmp_path, then) == heard
+    assert responses_after(pause, tmp_path, then) == heard
 
 
 def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):

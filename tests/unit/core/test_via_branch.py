@@ -130,7 +130,7 @@ def test_signed_fields_have_unambiguous_boundaries():
 
 # A nonce's serial number is arbitrary; releases must agree on its layout and its MAC.
 RELEASED_NONCE = b"018bcfe56800000786c1ae8d34f79f39b4bd3fa5aa42"
-SIGNED = {
+SIGNED_SAMPLES = {
     "branch": b"z9hG4bK84bbeb6e838dfe2dbec667eea43f313b",
     "hashes": (226617338, 14336438),
     "cookies": [b"d2a35839597cf5d2", b"f0b1069e78867945"],
@@ -146,7 +146,7 @@ SIGNED = {
 }
 
 
-def signed() -> dict[str, object]:
+def signed_samples() -> dict[str, object]:
     """Return one sample of every signed value, computed with a fixed secret."""
     signer, call = Signer(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", each)) for each in (b"ACK", b"REGISTER")]
@@ -178,7 +178,7 @@ def signed() -> dict[str, object]:
 
 def test_signed_values_are_stable_across_nodes_and_releases():
     """Calls must survive an upgrade and work between nodes of different releases."""
-    assert signed() == SIGNED
+    assert signed_samples() == SIGNED_SAMPLES
 
 
 def test_short_secret_is_rejected():

@@ -11,15 +11,15 @@ from proxy.dialog.call_detail import build_cdr, format_cdr
 from proxy.dialog.decoded import DialogRecord, Leg, encode
 from proxy.dialog.states import EndReason
 
-BEGAN = 1_700_000_000_000
+STARTED_MS = 1_700_000_000_000
 
 
 def call(**more: object) -> DialogRecord:
     """Return the record of a call that forked to two phones and ended after 61.5 s."""
     record = DialogRecord(
-        b"call\0from", node=17, dialog_id_epoch=26, dialog_id_number=0x99, created_ms=BEGAN
+        b"call\0from", node=17, dialog_id_epoch=26, dialog_id_number=0x99, created_ms=STARTED_MS
     )
-    record.ended_ms, record.end_reason = BEGAN + 61_500, EndReason.DOWNSTREAM_BYE
+    record.ended_ms, record.end_reason = STARTED_MS + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
     record.gateways_tried, record.outgoing_called_number, record.rejected_by = (
         b"one two",
@@ -40,7 +40,7 @@ def call(**more: object) -> DialogRecord:
     return record
 
 
-ALWAYS = {
+COMMON_FIELDS = {
     "did": "11.1a.99",
     "node": 17,
     "call_id": "call",
@@ -66,15 +66,15 @@ ALWAYS = {
 
 def test_cdr_of_call_answered_by_two_forks():
     """The fork that answered first is recorded as the callee."""
-    record = call(answered_ms=BEGAN + 1_500)
+    record = call(answered_ms=STARTED_MS + 1_500)
     late, first = record.callees
     late.answered_at_ms, late.ended_at_ms, first.answered_at_ms = (
-        BEGAN + 2_000,
-        BEGAN + 2_500,
-        BEGAN + 1_500,
+        STARTED_MS + 2_000,
+        STARTED_MS + 2_500,
+        STARTED_MS + 1_500,
     )
     fork = {"callee_tag": "late", "destination": "192.0.2.2:5060"}
-    assert build_cdr(record, [b"price", b"none"]) == ALWAYS | {
+    assert build_cdr(record, [b"price", b"none"]) == COMMON_FIELDS | {
         "answer": 1_700_000_001.5,
         "setup_time": 1.5,
         "duration": 60.0,
@@ -91,7 +91,7 @@ def test_cdr_of_call_answered_by_two_forks():
     assert (detail["forks"][0]["end"], detail["account"]) == (None, ""), (
         "an unauthenticated From is not used as the account"
     )
-    record.callees.append(Leg(b"third", answered_at_ms=BEGAN + 3_000))
+    record.callees.append(Leg(b"third", answered_at_ms=STARTED_MS + 3_000))
     assert [fork["callee_tag"] for fork in build_cdr(record)["forks"]] == ["late", "third"]
 
 
@@ -109,7 +109,7 @@ def test_cdr_of_call_answered_by_two_forks():
 def test_cdr_of_unanswered_call(reason, rejected_by, hung_up):
     """The fork that responded last is recorded as the callee."""
     record = call(end_reason=reason, rejected_by=rejected_by)
-    assert build_cdr(record, [b"price"]) == ALWAYS | {
+    assert build_cdr(record, [b"price"]) == COMMON_FIELDS | {
         "answer": None,
         "setup_time": 61.5,
         "duration": 0.0,
@@ -122,7 +122,7 @@ def test_cdr_of_unanswered_call(reason, rejected_by, hung_up):
 
 
 def test_cdr_durations_are_not_negative_under_clock_skew():
-    detail = build_cdr(call(answered_ms=BEGAN - 1, ended_ms=BEGAN - 2))
+    detail = build_cdr(call(answered_ms=STARTED_MS - 1, ended_ms=STARTED_MS - 2))
     assert (detail["setup_time"], detail["duration"]) == (0, 0)
 
 
@@ -130,7 +130,7 @@ def test_cdr_durations_are_not_negative_under_clock_skew():
 @example(b'"\\\n\x7f\xff', 10)
 def test_line_is_what_a_json_library_writes(text, talked_ms):
     record = call(
-        answered_ms=BEGAN + 1, ended_ms=BEGAN + 1 + talked_ms, outgoing_called_number=text
+        answered_ms=STARTED_MS + 1, ended_ms=STARTED_MS + 1 + talked_ms, outgoing_called_number=text
     )
     record.variables, record.media_stats = {text: text}, b'{"mos":\n4.25}'
     line = format_cdr(record.key, encode(record), (text, text))

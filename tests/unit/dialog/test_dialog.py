@@ -794,7 +794,7 @@ def test_each_response_updates_callee_address(hands, reached, kept):
     assert dialog.record().callees == [leg]
 
 
-MIXED = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
+MULTIPART_BODY = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
 
 
 @pytest.mark.parametrize(
@@ -802,7 +802,7 @@ MIXED = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
     [
         (b"application/sdp", b"v=0" + b" " * 4_093, 4_096),
         (b"application/sdp", b"v=0" + b" " * 4_094, 0),
-        (b"multipart/mixed;boundary=x", MIXED, 3),  # as sent by carriers that encapsulate ISUP
+        (b"multipart/mixed;boundary=x", MULTIPART_BODY, 3),  # as sent by carriers that encapsulate ISUP
     ],
 )
 def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, kept):
@@ -1309,7 +1309,7 @@ def test_every_end_reason_has_a_text():
 
 
 T0 = 1_700_000_000
-EVERY = DialogTimerSettings(
+TIMER_SETTINGS = DialogTimerSettings(
     options_ping_interval_s=30,
     reinvite_ping_interval_s=300,
     race_condition_timeout_s=5,
@@ -1320,7 +1320,7 @@ EVERY = DialogTimerSettings(
 def confirmed_record(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
     record = DialogRecord(b"call\0tag", state=DialogState.CONFIRMED, answered_ms=T0 * 1000 + 999)
     record.flags, record.timeout_at = flags, T0 + lifetime
-    record.next_check_at = next_check_time(record, T0, EVERY)
+    record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
     return record
 
 
@@ -1328,22 +1328,22 @@ def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
     record, waits = confirmed_record(), DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=waits, answered_at_ms=(T0 + s) * 1_000) for s in (0, 20)]
-    assert due_end_reason(record, T0 + 79, EVERY) == EndReason.NONE
-    assert due_end_reason(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
+    assert due_end_reason(record, T0 + 79, TIMER_SETTINGS) == EndReason.NONE
+    assert due_end_reason(record, T0 + 80, TIMER_SETTINGS) == EndReason.SETUP_TIMEOUT
 
 
 def test_one_confirmed_callee_prevents_ack_timeout():
     record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=s, answered_at_ms=T0 * 1_000) for s in states]
-    assert due_end_reason(record, T0 + 60, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 60, TIMER_SETTINGS) == EndReason.NONE
 
 
 def test_bridged_end_of_dialog_is_not_pinged():
     """The transferor has left the call."""
     record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE)
     record.bridge_state = Bridge(has_caller_left=1).encode()
-    assert pings_due(record, T0 + 30, EVERY) == [DialogKeepalivePing(False, "OPTIONS")]
+    assert pings_due(record, T0 + 30, TIMER_SETTINGS) == [DialogKeepalivePing(False, "OPTIONS")]
 
 
 def test_missing_session_refresh_ends_call():
@@ -1353,17 +1353,17 @@ def test_missing_session_refresh_ends_call():
     """
     record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
     record.session_timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
-    record.next_check_at = next_check_time(record, T0, EVERY)
-    assert (record.next_check_at, pings_due(record, record.next_check_at, EVERY)) == (T0 + 60, [])
-    ends = [due_end_reason(record, T0 + seconds, EVERY) for seconds in (59, 60)]
+    record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
+    assert (record.next_check_at, pings_due(record, record.next_check_at, TIMER_SETTINGS)) == (T0 + 60, [])
+    ends = [due_end_reason(record, T0 + seconds, TIMER_SETTINGS) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
-    record.next_check_at = next_check_time(record, T0, EVERY)
-    assert (record.next_check_at, due_end_reason(record, record.next_check_at, EVERY)) == (
+    record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
+    assert (record.next_check_at, due_end_reason(record, record.next_check_at, TIMER_SETTINGS)) == (
         T0 + 300,
         EndReason.NONE,
     )
-    assert pings_due(record, record.next_check_at, EVERY) == [DialogKeepalivePing(True, "UPDATE")]
+    assert pings_due(record, record.next_check_at, TIMER_SETTINGS) == [DialogKeepalivePing(True, "UPDATE")]
 
 
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
@@ -1371,8 +1371,8 @@ def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
     record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER | at.FLAG_OPTIONS_PING_CALLEE)
     record.session_timers = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
-    record.next_check_at = next_check_time(record, T0 + 270, EVERY)
-    assert pings_due(record, T0 + 300, EVERY) == [
+    record.next_check_at = next_check_time(record, T0 + 270, TIMER_SETTINGS)
+    assert pings_due(record, T0 + 300, TIMER_SETTINGS) == [
         DialogKeepalivePing(True, method),
         DialogKeepalivePing(False, "OPTIONS"),
     ]
@@ -1400,7 +1400,7 @@ def test_next_due_time_of_parked_call(state, tag, until, more, due):
     record.parking_state = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs(
         [(b"later", b"x")]
     )
-    assert next_check_time(record, T0, EVERY) == T0 + due
+    assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + due
     if "transfer_state" not in more:
         assert [is_parked_call_check_due(record, T0 + now) for now in (due - 1, due)] == [
             False,
@@ -1413,16 +1413,16 @@ def test_answered_call_ends_when_lifetime_expires(state):
     record = confirmed_record()
     record.state = state
     assert record.next_check_at == T0 + 3_600
-    assert due_end_reason(record, T0 + 3_599, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 3_599, TIMER_SETTINGS) == EndReason.NONE
     end = EndReason.LIFETIME_TIMEOUT if state == DialogState.CONFIRMED else EndReason.NONE
-    assert due_end_reason(record, T0 + 3_600, EVERY) == end
+    assert due_end_reason(record, T0 + 3_600, TIMER_SETTINGS) == end
 
 
 def test_due_time_of_zero_means_never():
     record = replace(confirmed_record(at.FLAG_OPTIONS_PING_CALLER), timeout_at=0, next_check_at=0)
-    assert due_end_reason(record, T0 + 30, EVERY) == EndReason.NONE
-    assert pings_due(record, T0 + 30, EVERY) == []
-    assert next_check_time(replace(record, flags=0), T0, EVERY) == 0
+    assert due_end_reason(record, T0 + 30, TIMER_SETTINGS) == EndReason.NONE
+    assert pings_due(record, T0 + 30, TIMER_SETTINGS) == []
+    assert next_check_time(replace(record, flags=0), T0, TIMER_SETTINGS) == 0
 
 
 def test_pings_are_due_at_multiples_of_their_interval():
@@ -1431,10 +1431,10 @@ def test_pings_are_due_at_multiples_of_their_interval():
     )
     pinged = []
     for now in range(T0, T0 + 400):
-        for ping in pings_due(record, now, EVERY):
+        for ping in pings_due(record, now, TIMER_SETTINGS):
             pinged.append((now - T0, ping))
         if record.next_check_at <= now:
-            record.next_check_at = next_check_time(record, now, EVERY)
+            record.next_check_at = next_check_time(record, now, TIMER_SETTINGS)
     to_callee = {when: ping.method for when, ping in pinged if not ping.to_caller}
     assert to_callee == dict.fromkeys(range(30, 400, 30), "OPTIONS") | {300: "INVITE"}
     assert [when for when, ping in pinged if ping.to_caller] == list(range(30, 400, 30))
@@ -1442,26 +1442,26 @@ def test_pings_are_due_at_multiples_of_their_interval():
 
 def test_missed_pings_cause_one_ping_and_schedule_is_kept():
     record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
-    assert pings_due(record, T0 + 101, EVERY) == [DialogKeepalivePing(True, "OPTIONS")]
-    assert next_check_time(record, T0 + 101, EVERY) == T0 + 120
+    assert pings_due(record, T0 + 101, TIMER_SETTINGS) == [DialogKeepalivePing(True, "OPTIONS")]
+    assert next_check_time(record, T0 + 101, TIMER_SETTINGS) == T0 + 120
 
 
 @pytest.mark.parametrize("state", [DialogState.CONFIRMED_NA, DialogState.DELETED])
 def test_only_confirmed_dialog_is_pinged(state):
     record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
-    assert pings_due(record, record.next_check_at, EVERY)
+    assert pings_due(record, record.next_check_at, TIMER_SETTINGS)
     record.state = state
-    assert pings_due(record, record.next_check_at, EVERY) == []
+    assert pings_due(record, record.next_check_at, TIMER_SETTINGS) == []
 
 
 def test_unacknowledged_call_is_due_at_ack_timeout():
     record = confirmed_record()
     record.state = DialogState.CONFIRMED_NA
-    assert next_check_time(record, T0, EVERY) == T0 + 60
+    assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + 60
     record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
     confirm_without_ack(record)
     assert [leg.state for leg in record.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
-    assert next_check_time(record, T0, EVERY) == record.timeout_at
+    assert next_check_time(record, T0, TIMER_SETTINGS) == record.timeout_at
 
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
@@ -1481,16 +1481,16 @@ def test_dialog_timers_use_configured_intervals(tmp_path):
 def test_dialog_due_for_another_reason_is_not_pinged(after):
     record = confirmed_record(at.FLAG_OPTIONS_PING_CALLER)
     record.next_check_at = T0 + after if after > 30 else T0
-    assert pings_due(record, T0 + after, EVERY) == []
+    assert pings_due(record, T0 + after, TIMER_SETTINGS) == []
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
     record = confirmed_record(at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_END_ON_CANCEL_RACE)
     assert record.next_check_at == T0 + 5
-    assert due_end_reason(record, T0 + 4, EVERY) == EndReason.NONE
-    assert due_end_reason(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
+    assert due_end_reason(record, T0 + 4, TIMER_SETTINGS) == EndReason.NONE
+    assert due_end_reason(record, T0 + 5, TIMER_SETTINGS) == EndReason.SIP_RACE_CONDITION
     assert (
-        due_end_reason(confirmed_record(at.FLAG_CANCEL_CROSSED_2XX), T0 + 5, EVERY)
+        due_end_reason(confirmed_record(at.FLAG_CANCEL_CROSSED_2XX), T0 + 5, TIMER_SETTINGS)
         == EndReason.NONE
     )
 
@@ -1501,7 +1501,7 @@ def test_requested_termination_is_due_immediately_in_any_state():
     assert record.next_check_at == T0
     for state in (DialogState.EARLY, DialogState.CONFIRMED):
         record.state = state
-        assert due_end_reason(record, T0, EVERY) == EndReason.FAILED
+        assert due_end_reason(record, T0, TIMER_SETTINGS) == EndReason.FAILED
 
 
 def test_2xx_does_not_change_reason_of_requested_termination(hands):
@@ -1510,13 +1510,13 @@ def test_2xx_does_not_change_reason_of_requested_termination(hands):
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
-    assert due_end_reason(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
+    assert due_end_reason(dialog.record(), T0, TIMER_SETTINGS) == EndReason.MI_TERMINATION
 
 
 def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
-    assert next_check_time(record, T0, EVERY) == T0 + 7
+    assert next_check_time(record, T0, TIMER_SETTINGS) == T0 + 7
     assert [is_dialog_removable(encode(record), T0 + now, 7) for now in (6, 7)] == [False, True]
     at_once = DialogTimerSettings(delete_delay=0)
     for flag, due, timeout_s in (

@@ -20,7 +20,7 @@ from tests.support.cluster.dialog_node import KEY, Node
 CHANGES = st.tuples(st.sampled_from([b"media", b"hidden", b"number"]), st.binary(max_size=300))
 
 
-def full() -> DialogRecord:
+def full_record() -> DialogRecord:
     """Return a record with strings before and after its extension fields."""
     callees = [Leg(b"one", b"sip:b@192.0.2.2"), Leg(b"two", route_set=b"<sip:p;lr>")]
     return DialogRecord(KEY, from_uri=b"sip:a@x", variables={b"price": b"3"}, callees=callees)
@@ -28,7 +28,7 @@ def full() -> DialogRecord:
 
 @given(st.lists(CHANGES, max_size=8))
 def test_changes_in_place_equal_changes_of_the_decoded_record(changes):
-    payload = encode(full())
+    payload = encode(full_record())
     expected = decode(KEY, payload)
     for name, value in changes:
         payload = copy_with_extension(payload, name, value)
@@ -38,13 +38,13 @@ def test_changes_in_place_equal_changes_of_the_decoded_record(changes):
 
 
 def test_unchanged_fields_return_the_same_object():
-    payload = copy_with_extension(encode(full()), b"number", b"+4930")
+    payload = copy_with_extension(encode(full_record()), b"number", b"+4930")
     assert copy_with_extension(payload, b"number", b"+4930") is payload
     assert copy_with_extension(payload, b"absent", b"") is payload
 
 
 def test_tombstone_with_a_length_but_no_data_has_no_fields():
-    tombstone = make_dialog_tombstone(encode(full()))
+    tombstone = make_dialog_tombstone(encode(full_record()))
     tombstone[layout.STRING_LENGTHS_OFFSET + 2 * layout.EXTENSION_FIELDS_INDEX] = 11
     assert read_extension(bytes(tombstone), b"media") == b""
 
@@ -52,10 +52,10 @@ def test_tombstone_with_a_length_but_no_data_has_no_fields():
 def test_truncated_list_and_oversized_value_are_rejected():
     with pytest.raises(CorruptRecord):
         read_extension(
-            copy_with_dialog_string(encode(full()), layout.EXTENSION_FIELDS_INDEX, b"no"), b"media"
+            copy_with_dialog_string(encode(full_record()), layout.EXTENSION_FIELDS_INDEX, b"no"), b"media"
         )
     with pytest.raises(CorruptRecord):
-        copy_with_extension(encode(full()), b"media", bytes(0xFFFF))
+        copy_with_extension(encode(full_record()), b"media", bytes(0xFFFF))
 
 
 def test_dialog_keeps_fields_that_another_process_has_written(tmp_path):

@@ -50,7 +50,7 @@ def call(**callee: bytes) -> DialogRecord:
     )
 
 
-def made(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -> Message:
+def build_request(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -> Message:
     callee = record.callees[0]
     way = routing_to_party(record.caller if to_caller else callee)
     return parse(
@@ -61,7 +61,7 @@ def made(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -
 
 
 def test_bye_to_callee_uses_caller_identity():
-    bye = made(call(), False, "BYE", headers=b"Reason: Q.850;cause=16\r\n")
+    bye = build_request(call(), False, "BYE", headers=b"Reason: Q.850;cause=16\r\n")
     assert (bye.method, bye.request_uri, bye.cseq) == ("BYE", b"sip:bob@192.0.2.2", 17)
     assert (bye.from_addr.uri, bye.from_tag) == (b"sip:alice@example.com", b"a-tag")
     assert (bye.to_addr.uri, bye.to_tag) == (b"sip:bob@example.com", b"b-tag")
@@ -85,16 +85,16 @@ def test_each_party_gets_the_dialog_identifiers_it_knows(to_caller, names, conta
     record = call()
     record.callee_call_id = b"other"
     record.mangled_from_uri, record.mangled_to_uri = b"sip:1@x", b"sip:2@x"
-    again = made(record, to_caller, "INVITE", body=b"v=0\r\n")
+    again = build_request(record, to_caller, "INVITE", body=b"v=0\r\n")
     assert (again.call_id, again.from_uri, again.to_uri) == names
     assert (again.from_tag, again.to_tag)[:: -1 if to_caller else 1] == (b"a-tag", b"b-tag")
     assert (again.request_uri, parse_name_addr(again.header(CONTACT) or b"").uri) == contacts
     assert again.data.endswith(b"Content-Type: application/sdp\r\nContent-Length: 5\r\n\r\nv=0\r\n")
-    assert not made(record, to_caller, "ACK").has(CONTACT)
+    assert not build_request(record, to_caller, "ACK").has(CONTACT)
 
 
 def test_body_uses_given_content_type():
-    notify = made(call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag")
+    notify = build_request(call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag")
     assert b"\r\nContent-Type: message/sipfrag\r\n" in notify.data
 
 
@@ -104,7 +104,7 @@ def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user,
     record.topology_hiding = encode_pairs(
         [(b"", b"tu "), (b"b-tag", b"<sip:192.0.2.100;lr;did=1.2>")]
     )
-    contact = made(record, to_caller, "UPDATE").header(CONTACT)
+    contact = build_request(record, to_caller, "UPDATE").header(CONTACT)
     assert contact == b"<sip:%b@192.0.2.100;did=1.2;th=%d>" % (user, side)
 
 
@@ -112,7 +112,7 @@ def test_loose_routing_keeps_remote_target_as_request_uri():
     routes = [b"<sip:p%d.example.net;lr>" % number for number in (1, 2, 3)]
     record = call(route_set=b", ".join(routes))
     assert routing_to_party(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
-    bye = made(record, False, "BYE")
+    bye = build_request(record, False, "BYE")
     assert bye.request_uri == b"sip:bob@192.0.2.2"
     assert bye.values(ROUTE) == routes
 
@@ -121,7 +121,7 @@ def test_strict_router_becomes_request_uri():
     record = call(route_set=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
     way = routing_to_party(record.callees[0])
     assert (way.next_hop, way.socket) == (b"sip:p1.example.net", b"s:2")
-    bye = made(record, False, "BYE")
+    bye = build_request(record, False, "BYE")
     assert bye.request_uri == b"sip:p1.example.net"
     assert bye.values(ROUTE) == [b"<sip:p2.example.net;lr>", b"<sip:bob@192.0.2.2>"]
 
@@ -129,7 +129,7 @@ def test_strict_router_becomes_request_uri():
 def test_party_without_contact_is_unreachable():
     with pytest.raises(BadMessage):
         routing_to_party(call(contact=b"").callees[0])
-    assert not made(call(contact=b""), True, "OPTIONS").has(CONTACT), (
+    assert not build_request(call(contact=b""), True, "OPTIONS").has(CONTACT), (
         "the request has no Contact either"
     )
 
@@ -142,7 +142,7 @@ def test_external_music_server_of_parked_call_is_an_ordinary_callee():
 
 
 def test_rfc2543_party_has_no_tag():
-    bye = made(call(tag=b""), False, "BYE")
+    bye = build_request(call(tag=b""), False, "BYE")
     assert bye.to_tag == b""
 
 
@@ -188,7 +188,7 @@ class Direction:
         else:
             self.leg.caller_cseq = number
 
-    def passed(self, number: int) -> int:
+    def forward(self, number: int) -> int:
         """Return the CSeq after forwarding, and check that responses map back to the original."""
         out = forwarded_cseq(self.payload, LEG_AT, self.to_caller, number)
         assert original_cseq(self.payload, LEG_AT, self.to_caller, out) == number
@@ -197,7 +197,7 @@ class Direction:
     def send(self, ahead: int = 1) -> int:
         self.sent += ahead
         self.note(self.sent)
-        self.receive(out := self.passed(self.sent))
+        self.receive(out := self.forward(self.sent))
         return out
 
     def generate(self) -> int:
@@ -222,10 +222,10 @@ def test_cseq_is_shifted_after_generated_requests(to_caller):
     assert not to_caller or caller.send()
     assert caller.seen == 1
     assert [caller.generate(), caller.generate()] == [2, 3]
-    assert caller.passed(1) == 1  # the ACK of the INVITE
+    assert caller.forward(1) == 1  # the ACK of the INVITE
     assert caller.send() == 4
     assert [caller.generate(), caller.generate()] == [5, 6]
-    assert caller.passed(2) == 4  # the ACK of the re-INVITE, despite requests generated since
+    assert caller.forward(2) == 4  # the ACK of the re-INVITE, despite requests generated since
     assert caller.send(10) == 16
 
 
@@ -247,7 +247,7 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
             direction.generate()
         else:
             out = direction.send(chance.choice((1, 1, 1, 7)))
-            assert direction.passed(direction.sent) == out  # a retransmission keeps its CSeq
+            assert direction.forward(direction.sent) == out  # a retransmission keeps its CSeq
 
 
 @pytest.mark.parametrize("to_caller", [True, False])
@@ -265,7 +265,7 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
     direction = Direction(to_caller, 6)
     direction.send(3)
     sent = allocate_cseq(direction.leg, to_caller, 7)
-    assert (sent, direction.passed(7)) == (direction.seen + 1, sent)
+    assert (sent, direction.forward(7)) == (direction.seen + 1, sent)
 
 
 def test_cseq_offset_continues_from_renumbered_invite():

@@ -13,36 +13,36 @@ from proxy.dialog.nat import (
 from tests.support.calls.bench import request
 from tests.support.calls.world import address
 
-SEEN = "203.0.113.7:1024"
-SEEN_V6 = "[2001:db8::7]:1024"
-CONNECTED = f"{SEEN};transport=tcp;flow=7"
+PUBLIC = "203.0.113.7:1024"
+PUBLIC_V6 = "[2001:db8::7]:1024"
+CONNECTED = f"{PUBLIC};transport=tcp;flow=7"
 
 
 @pytest.mark.parametrize(
     ("contact", "told", "seen", "reached"),
     [
-        (b"sip:a@10.0.0.5", b"", SEEN, SEEN),
-        (b"sip:a@10.0.0.5", b"sip:a@10.0.0.9", SEEN, SEEN),
+        (b"sip:a@10.0.0.5", b"", PUBLIC, PUBLIC),
+        (b"sip:a@10.0.0.5", b"sip:a@10.0.0.9", PUBLIC, PUBLIC),
         (b"sip:a@10.0.0.5", b"", "10.0.0.9:5060", ""),  # no NAT between phone and proxy
         (b"sip:a@192.168.1.7", b"", "10.0.0.9:5060", ""),
-        (b"sip:a@[fd00::1]", b"", SEEN, SEEN),
-        (b"sip:a@[2001:db8::1]", b"", SEEN, ""),
-        (b"sip:a@203.0.113.7:1024", b"sip:203.0.113.7:1024", SEEN, ""),
-        (b"sip:a@203.0.113.7", b"sip:203.0.113.7", SEEN, SEEN),  # the NAT has mapped another port
-        (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7:5062", SEEN, SEEN),
+        (b"sip:a@[fd00::1]", b"", PUBLIC, PUBLIC),
+        (b"sip:a@[2001:db8::1]", b"", PUBLIC, ""),
+        (b"sip:a@203.0.113.7:1024", b"sip:203.0.113.7:1024", PUBLIC, ""),
+        (b"sip:a@203.0.113.7", b"sip:203.0.113.7", PUBLIC, PUBLIC),  # the NAT has mapped another port
+        (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7:5062", PUBLIC, PUBLIC),
         # the phone uses another port for calls
-        (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7", SEEN, ""),
-        (b"sip:a@198.51.100.7", b"", SEEN, ""),
+        (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7", PUBLIC, ""),
+        (b"sip:a@198.51.100.7", b"", PUBLIC, ""),
         # the phone was not at this address before
-        (b"sip:a@198.51.100.7:5070", b"sip:198.51.100.7", SEEN, SEEN),
-        (b"sip:a@198.51.100.8", b"sip:198.51.100.7", SEEN, ""),
-        (b"sip:a@pc.example", b"", SEEN, ""),
-        (b"sip:a@pc.example", b"sip:pc.example:5062", SEEN, SEEN),
-        (b"SIPS:a@10.0.0.5", b"", SEEN, ""),  # sips: requires TLS
+        (b"sip:a@198.51.100.7:5070", b"sip:198.51.100.7", PUBLIC, PUBLIC),
+        (b"sip:a@198.51.100.8", b"sip:198.51.100.7", PUBLIC, ""),
+        (b"sip:a@pc.example", b"", PUBLIC, ""),
+        (b"sip:a@pc.example", b"sip:pc.example:5062", PUBLIC, PUBLIC),
+        (b"SIPS:a@10.0.0.5", b"", PUBLIC, ""),  # sips: requires TLS
         *((to, b"", CONNECTED, CONNECTED) for to in (b"sip:a@x", b"sips:a@10.0.0.5", b"tel:+49")),
-        (b"tel:+4930123456", b"", SEEN, ""),
-        (b"", b"sip:x", SEEN, ""),
-        (b"nonsense", b"sip:198.51.100.7", SEEN, ""),
+        (b"tel:+4930123456", b"", PUBLIC, ""),
+        (b"", b"sip:x", PUBLIC, ""),
+        (b"nonsense", b"sip:198.51.100.7", PUBLIC, ""),
     ],
 )
 def test_reachable_address_of_contact(contact, told, seen, reached):
@@ -52,20 +52,20 @@ def test_reachable_address_of_contact(contact, told, seen, reached):
 @pytest.mark.parametrize(
     ("seen", "vias", "contact", "reached"),
     [
-        (SEEN, "192.168.1.7:5060;rport", "192.168.1.7:5060", SEEN),
-        (SEEN, "203.0.113.7:5060;rport", "203.0.113.7", SEEN),
-        (SEEN, "203.0.113.7", "203.0.113.7:5060", ""),  # sends from another port, listens there
-        (SEEN, "203.0.113.7;rport", "203.0.113.7", SEEN),
+        (PUBLIC, "192.168.1.7:5060;rport", "192.168.1.7:5060", PUBLIC),
+        (PUBLIC, "203.0.113.7:5060;rport", "203.0.113.7", PUBLIC),
+        (PUBLIC, "203.0.113.7", "203.0.113.7:5060", ""),  # sends from another port, listens there
+        (PUBLIC, "203.0.113.7;rport", "203.0.113.7", PUBLIC),
         ("203.0.113.7:5060", "203.0.113.7;rport", "203.0.113.7:5062", ""),
-        (SEEN, "203.0.113.7:1024;rport", "203.0.113.7", ""),
-        (SEEN, "203.0.113.7:1024;rport", "192.168.1.7", SEEN),
-        (SEEN, "198.51.100.1", "198.51.100.1", SEEN),
-        (SEEN, "198.51.100.1", "198.51.100.2", ""),
-        (SEEN, "Phone1.Example.NET", "phone1.example.net", SEEN),
+        (PUBLIC, "203.0.113.7:1024;rport", "203.0.113.7", ""),
+        (PUBLIC, "203.0.113.7:1024;rport", "192.168.1.7", PUBLIC),
+        (PUBLIC, "198.51.100.1", "198.51.100.1", PUBLIC),
+        (PUBLIC, "198.51.100.1", "198.51.100.2", ""),
+        (PUBLIC, "Phone1.Example.NET", "phone1.example.net", PUBLIC),
         # sent by another proxy, not by a phone
-        (SEEN, "203.0.113.7:1024 10.0.0.1", "10.0.0.1", ""),
-        (SEEN_V6, "[2001:db8::5]:5060;rport", "[2001:db8::5]", SEEN_V6),
-        (SEEN_V6, "[2001:db8::7]:1024;rport", "[2001:db8::5]", ""),
+        (PUBLIC, "203.0.113.7:1024 10.0.0.1", "10.0.0.1", ""),
+        (PUBLIC_V6, "[2001:db8::5]:5060;rport", "[2001:db8::5]", PUBLIC_V6),
+        (PUBLIC_V6, "[2001:db8::7]:1024;rport", "[2001:db8::5]", ""),
         (CONNECTED, "203.0.113.7:1024", "203.0.113.7:1024", CONNECTED),
     ],
 )
@@ -78,7 +78,7 @@ def test_nat_of_sender_is_detected_from_via(seen, vias, contact, reached):
 @pytest.mark.parametrize("headers", ["", "Record-Route: <sip:p;lr>|Contact: <sip:a@192.168.1.7>"])
 def test_caller_nat_detection_needs_contact_and_no_record_route(headers):
     message = request(vias=("192.168.1.7",), headers=headers)
-    assert caller_real_address(message, address(SEEN)) == b""
+    assert caller_real_address(message, address(PUBLIC)) == b""
 
 
 def test_private_address_ranges():

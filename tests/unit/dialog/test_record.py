@@ -34,7 +34,7 @@ from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 KEY = dialog_key(b"a84b4c76e66710@pc33.example.com", b"1928301774")
 
 
-def full() -> DialogRecord:
+def full_record() -> DialogRecord:
     return DialogRecord(
         key=KEY,
         node=7,
@@ -68,7 +68,7 @@ def full() -> DialogRecord:
 
 
 def test_record_round_trip():
-    record = full()
+    record = full_record()
     payload = encode(record)
     assert is_record_well_formed(payload)
     assert decode(KEY, payload) == record
@@ -129,7 +129,7 @@ def test_legs_are_added_and_found():
 
 def test_record_may_exceed_64_kib():
     """16 callees with SDP exceed 64 KiB. Likewise, a CSeq may exceed 16 bits."""
-    record = full()
+    record = full_record()
     record.callees = [Leg(b"t%d" % n, route_set=b"r" * 999, sdp=b"s" * 4_096) for n in range(15)]
     payload = copy_with_added_leg(
         encode(record), 2, 2**31 - 1, 2**40, b"last", b"c", b"", b"s", b"d", b""
@@ -162,7 +162,7 @@ def test_any_string_field_can_be_replaced_in_payload():
     """The result is compared with decoding, changing and re-encoding the record."""
     draw = random.Random(3)
     for _ in range(300):
-        record = full()
+        record = full_record()
         record.callees = [
             Leg(b"t%d" % n, *(bytes(draw.choice((0, 0, 3)) * [65]) for _ in range(3)))
             for n in range(draw.randrange(4))
@@ -196,7 +196,7 @@ class NextLeg(Leg):
 def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     form = RecordLayout(NextLeg, layout.LEG_STRING_FIELD_COUNT)
     texts = form.encode_fields(bytearray(layout.LEG_HEADER_BYTES), NextLeg(b"bob", colour=b"red"))
-    record = full()
+    record = full_record()
     record.callees = [Leg(b"bob", unknown_extensions=decode_pairs(texts[-1]))]
     record.unknown_extensions = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
     payload = copy_with_added_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
@@ -222,7 +222,7 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
 
 
 def test_tombstone_written_by_0_1_0_is_read_as_ended():
-    record = full()
+    record = full_record()
     record.state, record.unknown_extensions = 5, [(b"media", b"v=0")]
     left = make_dialog_tombstone(encode(record))
     # that version does not know this length
@@ -233,7 +233,7 @@ def test_tombstone_written_by_0_1_0_is_read_as_ended():
 
 
 def test_corruption_is_detected():
-    payload = encode(full())
+    payload = encode(full_record())
     for size in range(len(payload)):
         assert not is_record_well_formed(payload[:size])
     for where in (
@@ -263,12 +263,12 @@ def test_legs_with_overlapping_strings_are_rejected():
 
 
 def test_oversized_fields_are_rejected():
-    payload, long = encode(full()), b"x" * 0x10000
+    payload, long = encode(full_record()), b"x" * 0x10000
     for field in (layout.FROM_URI_INDEX, layout.TO_URI_INDEX):
         grown = copy_with_dialog_string(payload, field, long[1:])
         assert (read_dialog_string(grown, field), decode(KEY, grown).callees) == (
             long[1:],
-            full().callees,
+            full_record().callees,
         )
         with pytest.raises(CorruptRecord, match="longer than 65535"):
             copy_with_dialog_string(payload, field, long)
@@ -279,7 +279,7 @@ def test_oversized_fields_are_rejected():
     with pytest.raises(CorruptRecord, match="longer than 65535"):
         copy_with_added_leg(payload, 2, 1, 1, b"tag", b"", long, b"", b"", b"")
     for name, value in (("from_uri", long), ("profiles", [(b"p", b"%d" % n) for n in range(256)])):
-        record = full()
+        record = full_record()
         setattr(record, name, value)
         with pytest.raises(CorruptRecord, match="than"):
             encode(record)
@@ -301,7 +301,7 @@ def test_name_value_list_encoding():
 
 
 def test_peers_accept_record_with_maximum_length_names():
-    record = full()
+    record = full_record()
     record.variables = {b"n" * 255: b"v"}
     name, value = b"p" * bounds.MAX_PROFILE_NAME_BYTES, b"v" * bounds.MAX_PROFILE_VALUE_BYTES
     for profile, is_taken in (

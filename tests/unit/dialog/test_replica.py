@@ -37,10 +37,10 @@ from proxy.versions.record_codec import merge_peer_record
 from tests.support.calls.call_messages import WALL_MS, invite, response
 from workers.control.commands.dialog_base import mark_for_termination
 
-FORM = DialogCodec()
+CODEC = DialogCodec()
 KEY = b"call\0from"
 CREATED = 1_700_000_000_000
-OURS = b"192.0.2.9:5060"
+LISTENER = b"192.0.2.9:5060"
 
 
 def record(**more: Any) -> DialogRecord:
@@ -58,10 +58,10 @@ def record(**more: Any) -> DialogRecord:
         from_uri=b"sip:alice@example.com",
         variables={b"account": b"4711"},
         profiles=[(b"caller", b"alice"), (b"all", b"")],
-        caller=Leg(b"from", b"sip:a@192.0.2.1", b"<sip:p;lr>", OURS),
+        caller=Leg(b"from", b"sip:a@192.0.2.1", b"<sip:p;lr>", LISTENER),
         callees=[
-            Leg(b"x", b"sip:x@192.0.2.3", b"", OURS, DialogState.DELETED, 0, 1),
-            Leg(b"to", b"sip:b@192.0.2.2", b"", OURS, DialogState.CONFIRMED, 0, 3, 9, 11),
+            Leg(b"x", b"sip:x@192.0.2.3", b"", LISTENER, DialogState.DELETED, 0, 1),
+            Leg(b"to", b"sip:b@192.0.2.2", b"", LISTENER, DialogState.CONFIRMED, 0, 3, 9, 11),
         ],
     )
     dialog_record.caller.sdp = b"v=0\r\n"
@@ -106,27 +106,27 @@ BODIES = st.builds(
 
 @given(BODIES, BODIES)
 def test_merge_is_commutative(a, b):
-    assert FORM.is_valid_body(a)
-    assert FORM.merge(a, b) == FORM.merge(b, a)
+    assert CODEC.is_valid_body(a)
+    assert CODEC.merge(a, b) == CODEC.merge(b, a)
 
 
 @given(BODIES, BODIES, BODIES)
 def test_merge_is_associative(a, b, c):
-    assert FORM.merge(a, FORM.merge(b, c)) == FORM.merge(FORM.merge(a, b), c)
+    assert CODEC.merge(a, CODEC.merge(b, c)) == CODEC.merge(CODEC.merge(a, b), c)
 
 
 @given(BODIES, BODIES)
 def test_merge_is_idempotent(a, b):
-    assert FORM.merge(a, bytes(bytearray(a))) is a
-    once = FORM.merge(a, b)
-    assert FORM.merge(once, b) is once
-    assert FORM.merge(once, a) is once
+    assert CODEC.merge(a, bytes(bytearray(a))) is a
+    once = CODEC.merge(a, b)
+    assert CODEC.merge(once, b) is once
+    assert CODEC.merge(once, a) is once
 
 
 @given(BODIES, BODIES)
 def test_different_records_have_different_stamps(a, b):
-    assert (FORM.fingerprints(a) == FORM.fingerprints(b)) == (a == b)
-    live, dead = FORM.fingerprints(a)
+    assert (CODEC.fingerprints(a) == CODEC.fingerprints(b)) == (a == b)
+    live, dead = CODEC.fingerprints(a)
     is_over = decode(KEY, a).state == DialogState.DELETED
     assert (live == 0, dead == 0) == (is_over, not is_over)
 
@@ -159,30 +159,30 @@ def test_different_records_have_different_stamps(a, b):
     ],
 )
 def test_merge_prefers_more_advanced_record(winner, loser):
-    assert FORM.merge(winner, loser) is winner
-    assert FORM.merge(loser, winner) is winner
+    assert CODEC.merge(winner, loser) is winner
+    assert CODEC.merge(loser, winner) is winner
 
 
 ANSWERED, HUNG_UP = CREATED + 5_000, CREATED + 7_000
 
 
-def talking(state: DialogState = DialogState.CONFIRMED, **more: Any) -> Leg:
+def answered_leg(state: DialogState = DialogState.CONFIRMED, **more: Any) -> Leg:
     return Leg(b"to", b"sip:b@192.0.2.2", state=state, answered_at_ms=ANSWERED, **more)
 
 
-def gone(flags: int = at.LEG_FLAG_BYE_SEEN, ended_ms: int = HUNG_UP) -> Leg:
+def ended_leg(flags: int = at.LEG_FLAG_BYE_SEEN, ended_ms: int = HUNG_UP) -> Leg:
     end = {"ended_at_ms": ended_ms, "end_reason": EndReason.UPSTREAM_BYE}
-    return talking(DialogState.DELETED, flags=flags, **end)
+    return answered_leg(DialogState.DELETED, flags=flags, **end)
 
 
 @pytest.mark.parametrize("flags", [at.LEG_FLAG_BYE_SEEN, 0])
 def test_call_end_survives_merge_with_higher_version(flags):
     ringing = Leg(b"x", state=DialogState.EARLY)
-    live = body(version=9, callees=[ringing, talking()], user_flags=7)
-    over = ended(version=2, owner_node=2, callees=[gone(flags)])
-    both = FORM.merge(live, over)
-    assert both == FORM.merge(over, live)
-    assert FORM.is_valid_body(both)
+    live = body(version=9, callees=[ringing, answered_leg()], user_flags=7)
+    over = ended(version=2, owner_node=2, callees=[ended_leg(flags)])
+    both = CODEC.merge(live, over)
+    assert both == CODEC.merge(over, live)
+    assert CODEC.is_valid_body(both)
     dialog_record = decode(KEY, both)
     assert (dialog_record.version, dialog_record.user_flags) == (9, 7)
     assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP)
@@ -190,24 +190,24 @@ def test_call_end_survives_merge_with_higher_version(flags):
     assert dialog_record.next_check_at == HUNG_UP // 1_000 + 5
     assert [leg.state for leg in dialog_record.callees] == [DialogState.DELETED] * 2
     for one in (live, over):
-        assert FORM.merge(both, one) is both
-        assert FORM.merge(one, both) is both
+        assert CODEC.merge(both, one) is both
+        assert CODEC.merge(one, both) is both
 
 
 @pytest.mark.parametrize("late", [0, 1])
 def test_merged_call_ends_with_its_last_callee(late):
     ends = [HUNG_UP, HUNG_UP]
     ends[late] += 2_000
-    live = body(version=9, callees=[talking(), replace(talking(), tag=b"x")])
-    legs = [gone(ended_ms=ends[0]), replace(gone(ended_ms=ends[1]), tag=b"x")]
-    dialog_record = decode(KEY, FORM.merge(live, body(version=2, owner_node=2, callees=legs)))
+    live = body(version=9, callees=[answered_leg(), replace(answered_leg(), tag=b"x")])
+    legs = [ended_leg(ended_ms=ends[0]), replace(ended_leg(ended_ms=ends[1]), tag=b"x")]
+    dialog_record = decode(KEY, CODEC.merge(live, body(version=2, owner_node=2, callees=legs)))
     assert (dialog_record.state, dialog_record.ended_ms) == (DialogState.DELETED, HUNG_UP + 2_000)
 
 
 def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
     busy = Leg(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
-    live = body(version=9, callees=[busy, talking()])
-    dialog_record = decode(KEY, FORM.merge(live, ended(version=2, owner_node=2, callees=[gone()])))
+    live = body(version=9, callees=[busy, answered_leg()])
+    dialog_record = decode(KEY, CODEC.merge(live, ended(version=2, owner_node=2, callees=[ended_leg()])))
     assert (dialog_record.ended_ms, dialog_record.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
 
 
@@ -265,7 +265,7 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
     assert nodes.one.create(invite(cseq=2), b"s:1").did != did, "a new INVITE gets a new dialog ID"
     for version in (1, 1 << 62):
         rings = encode(replace(decode(KEY, first), state=DialogState.EARLY, version=version))
-        assert FORM.merge(later, rings) is rings is FORM.merge(rings, later)
+        assert CODEC.merge(later, rings) is rings is CODEC.merge(rings, later)
 
 
 @given(st.lists(CALLS, min_size=3, max_size=3))
@@ -273,16 +273,16 @@ def test_nodes_converge_after_exchanging_records(calls):
     nodes = list(calls)
     for _ in range(3):
         for here, there in ((0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)):
-            nodes[here] = FORM.merge(nodes[here], nodes[there])
-            assert FORM.is_valid_body(nodes[here])
+            nodes[here] = CODEC.merge(nodes[here], nodes[there])
+            assert CODEC.is_valid_body(nodes[here])
     assert nodes[0] == nodes[1] == nodes[2]
-    assert FORM.merge(nodes[0], bytes(bytearray(nodes[0]))) is nodes[0]
+    assert CODEC.merge(nodes[0], bytes(bytearray(nodes[0]))) is nodes[0]
 
 
 def test_ack_survives_merge():
-    second = replace(talking(DialogState.CONFIRMED_NA), tag=b"x")
-    waits = body(version=9, state=3, callees=[talking(DialogState.CONFIRMED_NA), second])
-    both = FORM.merge(waits, body(version=2, callees=[talking()]))
+    second = replace(answered_leg(DialogState.CONFIRMED_NA), tag=b"x")
+    waits = body(version=9, state=3, callees=[answered_leg(DialogState.CONFIRMED_NA), second])
+    both = CODEC.merge(waits, body(version=2, callees=[answered_leg()]))
     dialog_record = decode(KEY, both)
     assert (dialog_record.state, dialog_record.callees[0].state) == (
         DialogState.CONFIRMED,
@@ -296,7 +296,7 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
     over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
     hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over)
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
-    both = FORM.merge(
+    both = CODEC.merge(
         body(version=9, callees=known, **ringing),
         body(version=2, callees=[hung_up], **ringing),
     )
@@ -306,13 +306,13 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
         (DialogState.EARLY, at.LEG_FLAG_BYE_SEEN)
     ]
     assert known or dialog_record.callees[0].caller_cseq == 7
-    answered = FORM.merge(both, body(version=10, callees=[talking()]))
+    answered = CODEC.merge(both, body(version=10, callees=[answered_leg()]))
     assert decode(KEY, answered).state == DialogState.DELETED
 
 
 @pytest.mark.parametrize("others", [15, 16])
 def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
-    ways = b"sip:b@h", b"<sip:p;lr>", OURS
+    ways = b"sip:b@h", b"<sip:p;lr>", LISTENER
     leg = Leg(
         b"to",
         *ways,
@@ -323,34 +323,34 @@ def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
     )
     ringing = [Leg(b"%d" % number, state=DialogState.EARLY) for number in range(others)]
     early = partial(body, state=DialogState.EARLY, answered_ms=0)
-    both = FORM.merge(early(version=9, callees=ringing), early(version=2, callees=[leg]))
+    both = CODEC.merge(early(version=9, callees=ringing), early(version=2, callees=[leg]))
     assert decode(KEY, both).callees == [*ringing, leg][:16]
 
 
 def test_bye_wins_regardless_of_answer_time_on_other_node():
-    live = body(version=9, callees=[replace(talking(), answered_at_ms=ANSWERED + 1)])
-    both = FORM.merge(live, ended(version=2, callees=[gone()]))
+    live = body(version=9, callees=[replace(answered_leg(), answered_at_ms=ANSWERED + 1)])
+    both = CODEC.merge(live, ended(version=2, callees=[ended_leg()]))
     assert decode(KEY, both).state == DialogState.DELETED
 
 
 def test_2xx_after_end_of_call_survives_merge():
-    back = replace(talking(), answered_at_ms=HUNG_UP + 1)
+    back = replace(answered_leg(), answered_at_ms=HUNG_UP + 1)
     live = body(version=9, callees=[back])
-    assert FORM.merge(live, ended(version=2, callees=[gone(0)])) is live
+    assert CODEC.merge(live, ended(version=2, callees=[ended_leg(0)])) is live
     other = Leg(b"y", state=DialogState.CONFIRMED, answered_at_ms=HUNG_UP + 1)
-    live = body(version=9, callees=[gone(), other])
-    assert FORM.merge(live, ended(version=2, callees=[gone()])) is live
+    live = body(version=9, callees=[ended_leg(), other])
+    assert CODEC.merge(live, ended(version=2, callees=[ended_leg()])) is live
 
 
 def test_codec_reports_record_version():
-    assert FORM.highest_version(body(version=2**64 - 1)) == 2**64 - 1
+    assert CODEC.highest_version(body(version=2**64 - 1)) == 2**64 - 1
 
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
     full = ended(flags=at.FLAG_CANCEL_CROSSED_2XX, invite_branch_hash=77)
     grave = bytes(make_dialog_tombstone(full))
     assert len(grave) == at.RECORD_HEADER_BYTES
-    assert FORM.is_valid_body(grave)
+    assert CODEC.is_valid_body(grave)
     assert is_dialog_tombstone(grave)
     assert not is_dialog_tombstone(full)
     left, was = decode(KEY, grave), decode(KEY, full)
@@ -362,27 +362,27 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
     assert left.next_check_at == at.NO_DEADLINE
     hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_FLAG_BYE_SEEN)
-    assert FORM.merge(grave, ended(callees=[hung_up])) is grave
+    assert CODEC.merge(grave, ended(callees=[hung_up])) is grave
 
 
 def test_tombstone_is_pruned_once_all_nodes_have_it():
     grave = bytes(make_dialog_tombstone(ended(version=7)))
     for before, stays in ((7, True), (8, False)):
-        assert (FORM.remove_expired_parts(grave, 1, 10**9, 0, before) is grave) == stays
+        assert (CODEC.remove_expired_parts(grave, 1, 10**9, 0, before) is grave) == stays
         assert (
-            merge_peer_record(FORM, None, grave, ExpiryCutoffs(1, 0, 0, before)) is grave
+            merge_peer_record(CODEC, None, grave, ExpiryCutoffs(1, 0, 0, before)) is grave
         ) == stays
     for other in (
         body(version=7),
         ended(version=7),
         ended(version=7, flags=at.FLAG_CDR_WRITE_STARTED),
     ):
-        assert FORM.remove_expired_parts(other, 1, 10**9, 0, 8) is other, (
+        assert CODEC.remove_expired_parts(other, 1, 10**9, 0, 8) is other, (
             "kept until its CDR is written"
         )
 
 
-def spoilt(where: int, value: int) -> bytes:
+def corrupt_body(where: int, value: int) -> bytes:
     made = bytearray(body())
     made[where : where + 2] = value.to_bytes(2, "little")
     return bytes(made)
@@ -415,16 +415,16 @@ def leg_with(**more: Any) -> bytes:
         body(callees=[Leg(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
         body(caller=Leg(b"from", b"sip:a@b>\r\n")),
         body(caller=Leg(sdp=b"x" * (bounds.MAX_DIALOG_SDP_BYTES + 1))),
-        spoilt(at.PROFILE_COUNT_OFFSET, 1),
-        spoilt(at.STATE_OFFSET, 6),
-        spoilt(
+        corrupt_body(at.PROFILE_COUNT_OFFSET, 1),
+        corrupt_body(at.STATE_OFFSET, 6),
+        corrupt_body(
             at.RECORD_HEADER_BYTES
             + at.LEG_STRING_LENGTHS_OFFSET
             + 2 * at.LEG_EXTENSION_FIELDS_INDEX,
             9_999,
         ),
         # overlaps the strings of other fields
-        spoilt(at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET, 0),
+        corrupt_body(at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET, 0),
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.MAX_FROM_TO_TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
@@ -439,8 +439,8 @@ def leg_with(**more: Any) -> bytes:
     ],
 )
 def test_impossible_record_is_rejected(hostile):
-    assert FORM.is_valid_body(body())
-    assert not FORM.is_valid_body(hostile)
+    assert CODEC.is_valid_body(body())
+    assert not CODEC.is_valid_body(hostile)
 
 
 def test_record_with_maximum_values_is_accepted():
@@ -467,7 +467,7 @@ def test_record_with_maximum_values_is_accepted():
         caller=Leg(b"from", **sides),
         callees=[replace(leg, **times)] * 16,
     )
-    assert FORM.is_valid_body(most)
+    assert CODEC.is_valid_body(most)
     assert not is_dialog_long_overdue(body(timeout_at=0), 2**31), (
         "a dialog without a timeout is never overdue"
     )
@@ -485,17 +485,17 @@ def test_unterminated_lists_are_rejected():
             start += int.from_bytes(whole[at.STRING_LENGTHS_OFFSET + 2 * before :][:2], "little")
         hostile = bytearray(whole)
         hostile[start : start + len(blob)] = blob
-        assert FORM.is_valid_body(whole)
-        assert not FORM.is_valid_body(bytes(hostile))
+        assert CODEC.is_valid_body(whole)
+        assert not CODEC.is_valid_body(bytes(hostile))
 
 
 def test_leg_overlapping_extension_fields_of_another_is_rejected():
     first = Leg(b"x", unknown_extensions=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
-    assert FORM.is_valid_body(bytes(whole))
+    assert CODEC.is_valid_body(bytes(whole))
     whole[at.RECORD_HEADER_BYTES + at.LEG_HEADER_BYTES + at.LEG_STRINGS_OFFSET] -= 1
-    assert not FORM.is_valid_body(bytes(whole))
-    assert not FORM.is_valid_body(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
+    assert not CODEC.is_valid_body(bytes(whole))
+    assert not CODEC.is_valid_body(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
 
 
 def test_key_requires_call_id_and_tag():
@@ -514,11 +514,11 @@ def test_every_accepted_record_can_be_decoded(where, value):
     made = bytearray(body())
     put_u32(made, where, value)
     taken = bytes(made)
-    if FORM.is_valid_body(taken):
+    if CODEC.is_valid_body(taken):
         dialog_record = decode(KEY, taken)
         assert len(dialog_record.callees) <= bounds.MAX_DIALOG_LEGS
         assert dialog_record.end_reason_text is not None
-        assert FORM.merge(taken, bytes(made)) is taken
+        assert CODEC.merge(taken, bytes(made)) is taken
 
 
 # -- One node is responsible for a call: the one active for its sharing tag, or its last owner ----

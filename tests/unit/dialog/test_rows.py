@@ -38,14 +38,14 @@ from proxy.limits import bounds
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage.schema import dialog
 
-OURS = b"192.0.2.9:5060"
+LISTENER = b"192.0.2.9:5060"
 TEXT = st.binary(max_size=30)
 URI = st.text(
     st.characters(codec="utf-8", min_codepoint=32, exclude_characters="\x7f"), max_size=100
 ).map(lambda text: text.encode())
 
 
-def up(**more: Any) -> DialogRecord:
+def confirmed_record(**more: Any) -> DialogRecord:
     dialog_record = DialogRecord(
         key=b"call@host\0from",
         node=7,
@@ -66,10 +66,10 @@ def up(**more: Any) -> DialogRecord:
         to_uri=b"sip:bob@example.com",
         variables={b"account": b"1#7|\\", b"": b"\0"},
         profiles=[(b"caller", b"alice"), (b"all", b"")],
-        caller=Leg(b"from", b"sip:a@192.0.2.1", b"<sip:p1;lr>, <sip:p2;lr>", OURS),
+        caller=Leg(b"from", b"sip:a@192.0.2.1", b"<sip:p1;lr>, <sip:p2;lr>", LISTENER),
         callees=[
-            Leg(b"late", b"sip:c@192.0.2.3", b"", OURS, DialogState.DELETED),
-            Leg(b"to", b"sip:b@192.0.2.2", b"", OURS, DialogState.CONFIRMED, 0, 3, 9, 11, 4),
+            Leg(b"late", b"sip:c@192.0.2.3", b"", LISTENER, DialogState.DELETED),
+            Leg(b"to", b"sip:b@192.0.2.2", b"", LISTENER, DialogState.CONFIRMED, 0, 3, 9, 11, 4),
         ],
     )
     dialog_record.caller.state = dialog_record.state
@@ -79,13 +79,13 @@ def up(**more: Any) -> DialogRecord:
     return dialog_record
 
 
-def stored(record: DialogRecord) -> DialogRecord:
+def round_trip(record: DialogRecord) -> DialogRecord:
     """Convert a record to a row and return the record read back from it."""
     return dialog_record_from_row(dialog_row(record))
 
 
 def test_columns_match_opensips_schema():
-    row = dialog_row(up())
+    row = dialog_row(confirmed_record())
     assert set(row) == {column.name for column in dialog.columns}
     assert row["to_tag"] == "to", "the tag of the callee that answered"
     assert (row["caller_cseq"], row["callee_cseq"]) == ("3", "9")
@@ -97,18 +97,18 @@ def test_columns_match_opensips_schema():
     variables = b"|Cct#1#|cct#1#|account#1#1\\#7\\|\\\\|#1#\0|uCSDP#1#v=0\r\n|"
     assert row["vars"].endswith(variables), "includes the variables that OpenSIPS needs for pings"
     assert 0 < row["dlg_id"] < 2**63
-    assert row["dlg_id"] == up(version=1).db_id != up(dialog_id_number=1).db_id
-    assert {up(dialog_id_number=n).db_id >> 32 for n in range(9)} == {
+    assert row["dlg_id"] == confirmed_record(version=1).db_id != confirmed_record(dialog_id_number=1).db_id
+    assert {confirmed_record(dialog_id_number=n).db_id >> 32 for n in range(9)} == {
         opensips_hash(b"call@host") & 4_095
     }
-    silent = up(profiles=[], caller=Leg(b"from", socket=OURS), callees=[Leg(b"to", socket=OURS)])
+    silent = confirmed_record(profiles=[], caller=Leg(b"from", socket=LISTENER), callees=[Leg(b"to", socket=LISTENER)])
     assert "" not in dialog_row(silent).values(), "missing values are NULL"
-    ringing = up(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=OURS)])
+    ringing = confirmed_record(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=LISTENER)])
     assert dialog_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
 
 def test_long_text_is_truncated_to_column_width():
-    record = up(from_uri=b"\xff" + b"x" * 300)
+    record = confirmed_record(from_uri=b"\xff" + b"x" * 300)
     record.callees[1].sdp = b"v=1"
     row = dialog_row(record)
     assert row["from_uri"] == "\ufffd" + "x" * 254
@@ -118,7 +118,7 @@ def test_long_text_is_truncated_to_column_width():
     long = b"x" * 400
     sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
     names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
-    row = dialog_row(up(key=long + b"\0from", profiles=[(b"n", b"v" * 95)] * 4, **sides, **names))
+    row = dialog_row(confirmed_record(key=long + b"\0from", profiles=[(b"n", b"v" * 95)] * 4, **sides, **names))
     for size, columns in (
         (64, ("from_tag", "to_tag")),
         (255, ("callid", "caller_contact", "callee_contact", *names)),
@@ -128,30 +128,30 @@ def test_long_text_is_truncated_to_column_width():
 
 
 def test_policy_variable_cannot_spoof_version():
-    row = dialog_row(up(variables={b"_v": b"0" * 16}))
-    assert read_version_before_foreign_edit(row) == up().version
+    row = dialog_row(confirmed_record(variables={b"_v": b"0" * 16}))
+    assert read_version_before_foreign_edit(row) == confirmed_record().version
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
-    assert dialog_row(up(profiles=[(b"n", b"a\0")]))["profiles"] == "n#1#a\ufffd|"
-    record = up(variables={})
+    assert dialog_row(confirmed_record(profiles=[(b"n", b"a\0")]))["profiles"] == "n#1#a\ufffd|"
+    record = confirmed_record(variables={})
     record.caller.route_set += b" "
     assert (
-        dialog_record_from_row(dialog_row(record) | {"caller_route_set": up().caller.route_set})
+        dialog_record_from_row(dialog_row(record) | {"caller_route_set": confirmed_record().caller.route_set})
         == record
     )
 
 
 def test_row_round_trip():
-    record = up(variables={b"account": b"1#7|\\"})
-    dialog_record = stored(record)
+    record = confirmed_record(variables={b"account": b"1#7|\\"})
+    dialog_record = round_trip(record)
     assert dialog_record == record
     assert encode(dialog_record) == encode(record)
 
 
 @given(URI, URI, TEXT, st.binary(max_size=200), st.integers(0, 2**64 - 1))
 def test_row_round_trip_with_arbitrary_content(contact, uri, name, value, v):
-    record = up(from_uri=uri, version=v, variables={b"x" + name: value})
+    record = confirmed_record(from_uri=uri, version=v, variables={b"x" + name: value})
     record.caller.contact = contact
     row = dialog_row(record)
     assert all(len(row[column] or "") <= width for column, width in COLUMN_WIDTHS.items())
@@ -179,9 +179,9 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "profiles": "caller/b#bob|",
         "flags": (1 << 5) | (1 << 17),
     }
-    dialog_record = dialog_record_from_row(dialog_row(up(variables={})) | changed)
+    dialog_record = dialog_record_from_row(dialog_row(confirmed_record(variables={})) | changed)
     assert dialog_record.variables.pop(OPENSIPS_DATA_VARIABLE), "keeps the OpenSIPS-specific data"
-    record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
+    record = confirmed_record(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
     record.profiles, record.flags = (
         [(b"caller", b"bob")],
         at.FLAG_OPTIONS_PING_CALLER | at.FLAG_CANCEL_CROSSED_2XX,
@@ -194,7 +194,7 @@ def test_column_changed_by_opensips_overrides_stored_record():
 
 
 def test_row_written_only_by_opensips_is_read():
-    row = dialog_row(up()) | {
+    row = dialog_row(confirmed_record()) | {
         "vars": b"account#1#4711|end_headers#1#X: 1|big#1#%b|cut\\|off#x" % (b"x" * 4_083),
         "caller_contact": "<sip:a@h>;x",
         "callee_contact": "<sip:b@h>",
@@ -221,18 +221,18 @@ def test_row_written_only_by_opensips_is_read():
 
 def test_all_fields_of_opensips_row_are_read():
     names = {"mangled_from_uri": b"sip:1@carrier", "mangled_to_uri": b"sip:2@carrier"}
-    row = dialog_row(up(**names)) | {
+    row = dialog_row(confirmed_record(**names)) | {
         "vars": b"uCSDP#1#v=0 a|ucSDP#1#v=0 b|count#2#many|",
         "flags": 1 << 11,
         "timeout": 0,
     }
     dialog_record = dialog_record_from_row(row)
     began = 1_699_999_995_000
-    caller, callee = up().caller, up().callees[1]
+    caller, callee = confirmed_record().caller, confirmed_record().callees[1]
     caller.sdp, callee.sdp, callee.answered_at_ms = b"v=0 a", b"v=0 b", began
     caller.state = dialog_record.caller.state
     assert dialog_record == DialogRecord(
-        up().key,
+        confirmed_record().key,
         dialog_id_number=at.OPENSIPS_DIALOG_ID_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
         created_ms=began,
@@ -241,14 +241,14 @@ def test_all_fields_of_opensips_row_are_read():
         lifetime_s=1,
         flags=at.FLAG_REINVITE_PING_CALLER,
         invite_cseq=9,
-        from_uri=up().from_uri,
-        to_uri=up().to_uri,
+        from_uri=confirmed_record().from_uri,
+        to_uri=confirmed_record().to_uri,
         **names,
         variables={
             b"count": b"many",
             OPENSIPS_DATA_VARIABLE: dialog_record.variables[OPENSIPS_DATA_VARIABLE],
         },
-        profiles=up().profiles,
+        profiles=confirmed_record().profiles,
         caller=caller,
         callees=[callee],
     )
@@ -262,7 +262,7 @@ def test_all_fields_of_opensips_row_are_read():
 
 def test_row_values_are_read_up_to_their_limits():
     longest = b"v" * bounds.MAX_DIALOG_SDP_BYTES
-    row = dialog_row(up()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
+    row = dialog_row(confirmed_record()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
     row |= {"vars": b"uCSDP#1#%b|ucSDP#1#%b0|" % (longest, longest), "callee_cseq": "9" * 10}
     found = dialog_record_from_row(row)
     (leg,) = found.callees
@@ -300,19 +300,19 @@ def test_row_values_are_read_up_to_their_limits():
 def test_oversized_variable_does_not_displace_later_ones():
     variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
     dialog_record = dialog_record_from_row(
-        dialog_row(up()) | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
+        dialog_row(confirmed_record()) | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
     )
     assert [*dialog_record.variables] == [b"account", OPENSIPS_DATA_VARIABLE]
 
 
 def test_plain_row_contains_only_ascii():
-    row = ascii_only_row(dialog_row(up(from_uri="sip:jörg@example.com".encode())))
+    row = ascii_only_row(dialog_row(confirmed_record(from_uri="sip:jörg@example.com".encode())))
     assert row["from_uri"] == "sip:j?rg@example.com"
 
 
 def test_profiles_are_read_up_to_their_limits():
     pairs = [(b"n" * size, b"v") for size in (31, 32)] + [(b"n", b"v" * size) for size in (96, 97)]
-    row = dialog_row(up()) | {"vars": None, "profiles": encode_opensips_list(pairs).decode()}
+    row = dialog_row(confirmed_record()) | {"vars": None, "profiles": encode_opensips_list(pairs).decode()}
     assert dialog_record_from_row(row).profiles == pairs[::2]
     row["profiles"] = encode_opensips_list([(b"n", b"%d" % number) for number in range(9)]).decode()
     assert len(dialog_record_from_row(row).profiles) == 8
@@ -343,24 +343,24 @@ def test_profiles_are_read_up_to_their_limits():
     ],
 )
 def test_row_with_values_unsafe_for_sip_messages_is_rejected(hostile):
-    row = dialog_row(up()) | {"vars": None}
+    row = dialog_row(confirmed_record()) | {"vars": None}
     assert dialog_record_from_row(row).state == DialogState.CONFIRMED
     with pytest.raises(CorruptRecord):
         dialog_record_from_row(row | hostile)
 
 
 def test_record_embedded_in_vars_is_validated_like_columns():
-    record = up()
+    record = confirmed_record()
     record.callees[0].route_set = b"<sip:p;lr>\r\nEvil: 1"
     with pytest.raises(CorruptRecord):
-        stored(record)
+        round_trip(record)
     with pytest.raises(CorruptRecord):
-        stored(up(key=b"call\r\nEvil: 1\0from"))
+        round_trip(confirmed_record(key=b"call\r\nEvil: 1\0from"))
 
 
 @given(st.binary(max_size=300))
 def test_arbitrary_bytes_in_vars_are_tolerated(blob):
-    row = dialog_row(up())
+    row = dialog_row(confirmed_record())
     for vars_ in (
         blob,
         b"_v#" + blob,
@@ -388,7 +388,7 @@ def test_entries_without_name_or_opensips_type_are_skipped():
 @pytest.mark.parametrize("number", [b"-1", b"many"])
 def test_preserved_opensips_values_may_be_malformed(number):
     kept = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
-    row = dialog_row(up(flags=0, variables={OPENSIPS_DATA_VARIABLE: encode_opensips_list(kept)}))
+    row = dialog_row(confirmed_record(flags=0, variables={OPENSIPS_DATA_VARIABLE: encode_opensips_list(kept)}))
     assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (
         OPENSIPS_REQUIRED_FLAGS,
         0,
@@ -396,18 +396,18 @@ def test_preserved_opensips_values_may_be_malformed(number):
     )
     assert (
         OPENSIPS_DATA_VARIABLE
-        not in dialog_record_from_row(dialog_row(up()) | {"module_flags": "0"}).variables
+        not in dialog_record_from_row(dialog_row(confirmed_record()) | {"module_flags": "0"}).variables
     )
 
 
 def test_vars_never_exceeds_column_size():
-    record = up(key=b"c" * 255 + b"\0from", variables={b"n": b"v" * 4_000})
+    record = confirmed_record(key=b"c" * 255 + b"\0from", variables={b"n": b"v" * 4_000})
     record.callees = [Leg(b"t%d" % n, sdp=b"s" * 4_096) for n in range(10)]
     record.flags, record.caller.sdp = 0, b"s" * 2_000
     for size in range(0, 4_096, 100):
         record.callees[0].sdp = b"s" * size
         assert len(dialog_row(record)["vars"]) <= MAX_VARS_COLUMN_BYTES
-    assert stored(record).callees == [Leg(b"t0")], "only the first early leg is kept"
+    assert round_trip(record).callees == [Leg(b"t0")], "only the first early leg is kept"
     sizes = set()
     for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
         record.transfer_state = b"p" * size
@@ -417,7 +417,7 @@ def test_vars_never_exceeds_column_size():
 
 
 def test_large_call_is_stored_without_sdp():
-    record = up()
+    record = confirmed_record()
     record.callees = [
         Leg(b"t%d" % n, b"sip:x", b"", b"", state=DialogState.CONFIRMED, sdp=b"s" * 4_096)
         for n in range(bounds.MAX_DIALOG_LEGS)
@@ -439,7 +439,7 @@ def test_large_call_is_stored_without_sdp():
 
 def test_row_rewritten_by_opensips_counts_as_externally_changed():
     """OpenSIPS puts the newest variable first, so SQL no longer finds the version at the start."""
-    record = up(variables={b"account": b"17"})
+    record = confirmed_record(variables={b"account": b"17"})
     row = dialog_row(record)
     anew = encode_opensips_list(list(parse_opensips_list(row["vars"]))[::-1])
     assert (read_row_version(row), read_row_version(row | {"vars": anew})) == (record.version, 0)
@@ -455,14 +455,14 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
         "the rewritten row has no new data"
     )
     changed = anew.replace(b"account#1#17", b"account#1#18")
-    assert dialog_record_from_row(row | {"vars": changed}) == up(
+    assert dialog_record_from_row(row | {"vars": changed}) == confirmed_record(
         variables={b"account": b"18"}, version=0
     )
 
 
 def test_columns_cleared_by_opensips_are_restored_from_known_record():
     """OpenSIPS clears them on every update unless `db_flush_vals_profiles` is set."""
-    record = up(variables={b"account": b"17"})
+    record = confirmed_record(variables={b"account": b"17"})
     record.caller.contact = b"sip:" + b"x" * 300  # longer than its column
     row = dialog_row(record) | {
         "vars": None,
@@ -492,7 +492,7 @@ def test_opensips_only_values_are_written_back():
         "flags": 24856 | 1 << 9 | 1 << 20,
         "rt_on_hangup": "over",
     }
-    row = dialog_row(up()) | theirs
+    row = dialog_row(confirmed_record()) | theirs
     dialog_record = dialog_record_from_row(row)
     assert dialog_record.did == "ca7.b156abf5"
     assert dialog_record.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
@@ -516,7 +516,7 @@ def test_opensips_only_values_are_written_back():
 
 
 def test_row_written_by_0_1_0_is_read_completely():
-    record = up(variables={b"account": b"1#7|\\"})
+    record = confirmed_record(variables={b"account": b"1#7|\\"})
     row = dialog_row(record)
     text = dict(parse_opensips_list(row["vars"]))
     former = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (
@@ -530,7 +530,7 @@ def test_row_written_by_0_1_0_is_read_completely():
 
 
 def test_sockets_use_opensips_transport_names():
-    record = up()
+    record = confirmed_record()
     record.caller.socket = b"192.0.2.9:5060;transport=tcp"
     row = dialog_row(record)
     assert row["caller_sock"] == "tcp:192.0.2.9:5060"
@@ -543,14 +543,14 @@ def test_sockets_use_opensips_transport_names():
 
 def test_text_columns_may_be_read_as_bytes():
     """Binary columns return bytes, which must not count as an external change."""
-    row = dialog_row(up())
+    row = dialog_row(confirmed_record())
     row |= {name: value.encode() for name, value in row.items() if isinstance(value, str)}
     row["callee_contact"] += b"  "  # CHAR columns are padded with blanks
-    assert dialog_record_from_row(row) == stored(up())
+    assert dialog_record_from_row(row) == round_trip(confirmed_record())
 
 
 def test_wrong_column_type_or_encoding_does_not_lose_call():
     dialog_record = dialog_record_from_row(
-        dialog_row(up()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
+        dialog_row(confirmed_record()) | {"caller_cseq": date.min, "caller_contact": "sip:\udcff@x"}
     )
     assert (dialog_record.callees[1].cseq, dialog_record.caller.contact) == (0, b"sip:?@x")

@@ -21,7 +21,7 @@ from proxy.dialog.topology_hiding import (
 )
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
-OURS = b"<sip:192.0.2.100:5060;lr;did=1.2.3>"
+OUR_ROUTE = b"<sip:192.0.2.100:5060;lr;did=1.2.3>"
 CONTACT = b"sip:bob@10.0.0.7:5062"
 
 
@@ -40,12 +40,12 @@ CONTACT = b"sip:bob@10.0.0.7:5062"
 )
 def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
     assert (
-        build_hiding_contact(TopologyHidingState(flags, own_routes=OURS), TO_CALLEE, CONTACT, info)
+        build_hiding_contact(TopologyHidingState(flags, own_routes=OUR_ROUTE), TO_CALLEE, CONTACT, info)
         == b"<%b>" % uri
     )
     if b"n" in flags:  # restores the real URI parameters; the user part only carried them
         plain = build_hiding_contact(
-            TopologyHidingState(b"t", own_routes=OURS), TO_CALLEE, CONTACT, info
+            TopologyHidingState(b"t", own_routes=OUR_ROUTE), TO_CALLEE, CONTACT, info
         )
         assert b"<%b>" % move_user_part_to_parameters(uri) == plain
 
@@ -53,7 +53,7 @@ def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
 def test_missing_contact_yields_no_user_part():
     """The other party still receives its BYE."""
     assert (
-        build_hiding_contact(TopologyHidingState(b"tub", own_routes=OURS), TO_CALLEE, b"")
+        build_hiding_contact(TopologyHidingState(b"tub", own_routes=OUR_ROUTE), TO_CALLEE, b"")
         == b"<sip:192.0.2.100>"
     )
 
@@ -88,7 +88,7 @@ def test_cseq_offset_is_tracked_per_direction():
 def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
     record = DialogRecord(b"x\0a", callees=[Leg(b"b", caller_generated_cseq=generated)])
-    record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OURS)])
+    record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OUR_ROUTE)])
     payload = copy_with_dialog_string(
         encode(record),
         EXTENSION_FIELDS_INDEX,
@@ -102,7 +102,7 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
 
 def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
-    for ours in (b"<sip:early;lr>", OURS):
+    for ours in (b"<sip:early;lr>", OUR_ROUTE):
         hidden = TopologyHidingState(b"t", b"pbx", ours)
         record.topology_hiding = hiding_state_extension_fields(b"b", hidden, b"", encode(record))[
             b"hidden"
@@ -113,7 +113,7 @@ def test_latest_response_of_callee_determines_its_route():
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
-    ways = [OURS, b"<sip:caller;lr>", b"<sip:callee;lr>"]
+    ways = [OUR_ROUTE, b"<sip:caller;lr>", b"<sip:callee;lr>"]
     assert hiding_state_for_bridge(TopologyHidingState(b"tub7", b"th", *ways)).to_fields() == [
         b"t",
         b"",
@@ -126,7 +126,7 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
         fields = hiding_state_extension_fields(
-            b"%d" % number, TopologyHidingState(b"tb", own_routes=OURS), b"", encode(record)
+            b"%d" % number, TopologyHidingState(b"tb", own_routes=OUR_ROUTE), b"", encode(record)
         )
         record.topology_hiding = fields[b"hidden"]
     known = dict(decode_pairs(record.topology_hiding))

@@ -44,7 +44,7 @@ def gateways(table: GatewayTable, **weights: int) -> list[Gateway]:
     return [gateway(table, name, weight=weight, calls=100) for name, weight in weights.items()]
 
 
-def first(
+def first_choice(
     table: GatewayTable,
     members: list[Gateway],
     order: int,
@@ -67,29 +67,29 @@ def first(
 
 def test_traffic_follows_weights_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=2, c=1)
-    drawn = Counter(first(table, members, ORDER_BY_WEIGHT) for _ in range(4_000))
+    drawn = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(4_000))
     assert 1_800 < drawn["b"] < 2_200
     assert 850 < drawn["c"] < 1_150
     health.set_gateway_health(table, members[2].row, True, b"", NOW)
-    drawn = Counter(first(table, members, ORDER_BY_WEIGHT) for _ in range(3_000))
+    drawn = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(3_000))
     assert 1_850 < drawn["b"] < 2_150
     assert "c" not in drawn
 
 
 def test_least_loaded_gateway_is_first_and_ties_are_spread(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
-    assert first(table, members, ORDER_BY_FREE_CAPACITY, {"a": 50, "b": 10, "c": 70}) == "b"
-    assert len({first(table, members, ORDER_BY_FREE_CAPACITY) for _ in range(100)}) == 3
+    assert first_choice(table, members, ORDER_BY_FREE_CAPACITY, {"a": 50, "b": 10, "c": 70}) == "b"
+    assert len({first_choice(table, members, ORDER_BY_FREE_CAPACITY) for _ in range(100)}) == 3
     members.append(gateway(table, "small", calls=10))
     for calls, chosen in ((8, "a"), (1, "small")):
         assert (
-            first(
+            first_choice(
                 table, members, ORDER_BY_FREE_CAPACITY, {"a": 50, "b": 60, "c": 70, "small": calls}
             )
             == chosen
         )
     members.append(gateway(table, "single", calls=1))
-    assert first(table, members[::4], ORDER_BY_FREE_CAPACITY, {"a": 1}) == "single"
+    assert first_choice(table, members[::4], ORDER_BY_FREE_CAPACITY, {"a": 1}) == "single"
 
 
 def test_failover_picks_least_loaded_remaining_gateway(table: GatewayTable) -> None:
@@ -105,19 +105,19 @@ def test_failover_picks_least_loaded_remaining_gateway(table: GatewayTable) -> N
 
 def test_weight_scales_load_of_gateway_without_capacity(table: GatewayTable) -> None:
     members = [gateway(table, f"w{weight}", weight=weight) for weight in (0, 1, 3)]
-    assert first(table, members, ORDER_BY_FREE_CAPACITY, {"w0": 2, "w1": 2, "w3": 3}) == "w3"
+    assert first_choice(table, members, ORDER_BY_FREE_CAPACITY, {"w0": 2, "w1": 2, "w3": 3}) == "w3"
 
 
 def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1, d=1)
     keys = [b"user%d" % number for number in range(2_000)]
-    before = {key: first(table, members, ORDER_BY_WEIGHT, key=key) for key in keys}
+    before = {key: first_choice(table, members, ORDER_BY_WEIGHT, key=key) for key in keys}
     assert "".join(before.values())[:12] == "dbcbdcbdadac", (
         "all versions must choose the same gateways"
     )
     shares = Counter(before.values())
     assert all(400 < share < 600 for share in shares.values())
-    after = {key: first(table, members[:3], ORDER_BY_WEIGHT, key=key) for key in keys}
+    after = {key: first_choice(table, members[:3], ORDER_BY_WEIGHT, key=key) for key in keys}
     assert all(after[key] == name for key, name in before.items() if name != "d")
     moved = Counter(after[key] for key, name in before.items() if name == "d")
     assert set(moved) == {"a", "b", "c"}
@@ -190,7 +190,7 @@ def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable)
     members = gateways(table, off=1, down=1)
     table.write_u32(members[0].row, IS_DISABLED_FIELD, 1)
     health.set_gateway_health(table, members[1].row, True, b"", NOW)
-    assert first(table, members, ORDER_AS_LISTED) == "down"
+    assert first_choice(table, members, ORDER_AS_LISTED) == "down"
 
 
 def test_load_is_balanced_across_100_gateways() -> None:
@@ -198,7 +198,7 @@ def test_load_is_balanced_across_100_gateways() -> None:
     members = gateways(table, **{f"g{at}": 1 for at in range(100)})
     load = Counter[str]()
     for _ in range(2_000):
-        load[first(table, members, ORDER_BY_FREE_CAPACITY, load)] += 1
+        load[first_choice(table, members, ORDER_BY_FREE_CAPACITY, load)] += 1
     assert len(load) == 100
     assert max(load.values()) < 27
 
@@ -218,7 +218,7 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
 
 def test_keys_are_distributed_by_weight(table: GatewayTable) -> None:
     members = gateways(table, a=1, none=0, b=3)
-    shares = Counter(first(table, members, ORDER_BY_WEIGHT, key=b"%d" % n) for n in range(2_000))
+    shares = Counter(first_choice(table, members, ORDER_BY_WEIGHT, key=b"%d" % n) for n in range(2_000))
     assert 1_400 < shares["b"] < 1_600
     assert "none" not in shares
 
@@ -274,10 +274,10 @@ def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None
         (ORDER_AS_LISTED, None),
         (ORDER_BY_WEIGHT, b"room-1"),
     ):
-        usual = first(table, members, order, key=key)
+        usual = first_choice(table, members, order, key=key)
         row = table.find_row(usual.encode())
         table.write_u32(row, IS_DISABLED_FIELD, 1)
-        assert usual not in {first(table, members, order, key=key) for _ in range(20)}
+        assert usual not in {first_choice(table, members, order, key=key) for _ in range(20)}
         table.write_u32(row, IS_DISABLED_FIELD, 0)
 
 

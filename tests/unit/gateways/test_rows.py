@@ -58,7 +58,7 @@ LISTENERS = {
 }
 
 
-def one(table: str, row: dict[str, Any]) -> GatewayEntry:
+def only_gateway(table: str, row: dict[str, Any]) -> GatewayEntry:
     reader = GatewayRowParser()
     (members,) = reader.parse_gateway_sets(table, [row]).values()
     assert not reader.errors
@@ -66,27 +66,27 @@ def one(table: str, row: dict[str, Any]) -> GatewayEntry:
 
 
 def test_opensips_dispatcher_row() -> None:
-    entry = one("dispatcher", OPENSIPS)
+    entry = only_gateway("dispatcher", OPENSIPS)
     assert entry[:6] == ("ds7", "sip:192.0.2.60:5070", True, 3, -10, 0)
     assert (entry.socket, entry.attrs, entry.number) == ("192.0.2.1:5060", "x", 7)
-    assert one("dispatcher", {**OPENSIPS, "attrs": "maxload=2;rweight=9"})[:6] == entry[:6]
-    assert one("dispatcher", {**OPENSIPS, "weight": 3.0}).weight == 3
-    assert not one("dispatcher", {**OPENSIPS, "state": 1}).enabled
-    assert one("dispatcher", {**OPENSIPS, "state": 2}).enabled
+    assert only_gateway("dispatcher", {**OPENSIPS, "attrs": "maxload=2;rweight=9"})[:6] == entry[:6]
+    assert only_gateway("dispatcher", {**OPENSIPS, "weight": 3.0}).weight == 3
+    assert not only_gateway("dispatcher", {**OPENSIPS, "state": 1}).enabled
+    assert only_gateway("dispatcher", {**OPENSIPS, "state": 2}).enabled
 
 
 def test_kamailio_dispatcher_row() -> None:
-    entry = one("dispatcher", KAMAILIO)
+    entry = only_gateway("dispatcher", KAMAILIO)
     assert entry[:6] == ("media1", "sip:192.0.2.61", True, 50, -12, 30)
     assert entry.socket == "192.0.2.1:5060"
     attrs = "weight=50;rweight=20;cc=1;duid=A=b"
-    entry = one("dispatcher", {**KAMAILIO, "attrs": attrs})
+    entry = only_gateway("dispatcher", {**KAMAILIO, "attrs": attrs})
     assert (entry.weight, entry.name, entry.attrs) == (20, "A=b", attrs)
     for attrs, weight in (("duid=", 1), ("weight=0", 0)):
-        entry = one("dispatcher", {**KAMAILIO, "id": 18, "attrs": attrs})
+        entry = only_gateway("dispatcher", {**KAMAILIO, "id": 18, "attrs": attrs})
         assert (entry.name, entry.weight) == ("ds18", weight)
     for flags, is_enabled in {1: False, 4: False, 8: True, 9: True, 12: False}.items():
-        assert one("dispatcher", {**KAMAILIO, "flags": flags}).enabled == is_enabled
+        assert only_gateway("dispatcher", {**KAMAILIO, "flags": flags}).enabled == is_enabled
 
 
 # For each table, all columns that OpenSIPS reads, each with two values of different meaning.
@@ -150,13 +150,13 @@ def test_omitted_columns_get_opensips_defaults(
         made.create(connection)
         connection.execute(made.insert().values(said))
         (row,) = connection.execute(made.select()).mappings()
-    assert one(table, dict(row)) == GatewayEntry(uri="sip:a", number=1, **found)
+    assert only_gateway(table, dict(row)) == GatewayEntry(uri="sip:a", number=1, **found)
 
 
 def test_sloppy_but_unambiguous_values_are_accepted() -> None:
-    assert one("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
+    assert only_gateway("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
     row = {**GATEWAY, "gwid": "X" * MAX_GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
-    entry = one("dr_gateways", row)
+    entry = only_gateway("dr_gateways", row)
     assert (entry.name, entry.prefix, entry.strip) == (row["gwid"], "0", 2)
     carrier = {"id": 1, "carrierid": " c1 ", "gwlist": "gw1 = 3; gw2; gw1=0", "sort_alg": "weight"}
     rows = [carrier | {"attrs": "x", "state": 2, "flags": 4}, carrier | {"carrierid": "c\x07"}]
@@ -179,13 +179,13 @@ def test_sloppy_but_unambiguous_values_are_accepted() -> None:
 def test_gateway_in_opensips_probing_state_stays_enabled() -> None:
     """State 2 means probing; state 1 means disabled by an operator."""
     rows = [{**GATEWAY, "state": state} for state in (0, 1, 2)]
-    assert [one("dr_gateways", row).enabled for row in rows] == [True, False, True]
+    assert [only_gateway("dr_gateways", row).enabled for row in rows] == [True, False, True]
 
 
 def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
     said = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": PROBE_ALWAYS}
     row = {"id": 13, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
-    assert one("load_balancer", row) == GatewayEntry("lb13", "sip:192.0.2.5", calls=30, **said)
+    assert only_gateway("load_balancer", row) == GatewayEntry("lb13", "sip:192.0.2.5", calls=30, **said)
 
 
 @pytest.mark.parametrize(
@@ -323,7 +323,7 @@ def router(
     return DynamicRouter(book, gateways, found, users, decode_routing_rules)
 
 
-def way(found: DynamicRouter, number: str, group: int = 0) -> list[str]:
+def route_names(found: DynamicRouter, number: str, group: int = 0) -> list[str]:
     return [member.name for member in found.select_gateways(number, group, random.random).members]
 
 
@@ -336,14 +336,14 @@ def test_longest_currently_active_prefix_wins() -> None:
             {"prefix": "4930", "gwlist": "gw1,gw2", "priority": -1},
         ]
     )
-    assert way(dynamic_router, "493012") == ["gw1"]
+    assert route_names(dynamic_router, "493012") == ["gw1"]
     routes = dynamic_router.select_gateways("493012", 0, random.random)
     assert (routes.prefix, routes.attrs) == ("4930", "x")
     dynamic_router.route_table.set_time_window_active(0, False)
-    assert way(dynamic_router, "+493012") == ["gw1", "gw2"]
-    assert way(dynamic_router, "4989") == ["gw2"]
-    assert way(dynamic_router, "1") == ["gw3"]
-    assert way(dynamic_router, "1", 3) == []
+    assert route_names(dynamic_router, "+493012") == ["gw1", "gw2"]
+    assert route_names(dynamic_router, "4989") == ["gw2"]
+    assert route_names(dynamic_router, "1") == ["gw3"]
+    assert route_names(dynamic_router, "1", 3) == []
     assert not dynamic_router.select_gateways("1", 3, random.random)
     asked = ("a.example", "a.example.", "b.example")
     assert [dynamic_router.find_caller_group("bob", domain) for domain in asked] == [3, 3, 0]
@@ -352,7 +352,7 @@ def test_longest_currently_active_prefix_wins() -> None:
 
 def test_prefix_with_plus_takes_precedence_over_same_digits() -> None:
     dynamic_router = router([{"prefix": "+49", "gwlist": "gw1"}, {"prefix": "49", "gwlist": "gw2"}])
-    assert [way(dynamic_router, number) for number in ("+4930", "4930")] == [["gw1"], ["gw2"]]
+    assert [route_names(dynamic_router, number) for number in ("+4930", "4930")] == [["gw1"], ["gw2"]]
 
 
 def test_each_time_recurrence_is_evaluated_separately() -> None:
@@ -360,7 +360,7 @@ def test_each_time_recurrence_is_evaluated_separately() -> None:
     times.insert(2, {**times[1], "prefix": "3"})
     dynamic_router = router(times)
     dynamic_router.route_table.set_time_window_active(1, False)
-    assert [way(dynamic_router, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
+    assert [route_names(dynamic_router, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
 
 
 def test_carrier_expands_to_its_gateway_list() -> None:
@@ -370,7 +370,7 @@ def test_carrier_expands_to_its_gateway_list() -> None:
         {"id": 3, "carrierid": "c3", "gwlist": "gw3", "flags": 2, "sort_alg": "N", "state": 0},
     ]
     dynamic_router = router([{"prefix": "1", "gwlist": "#c1,#c2,#c3,gw1,gw2"}], carriers)
-    assert way(dynamic_router, "12") == ["gw2", "gw1"]
+    assert route_names(dynamic_router, "12") == ["gw2", "gw1"]
 
 
 def test_gwlist_drops_only_unknown_gateways() -> None:
@@ -453,10 +453,10 @@ def test_registrant_row_is_read_completely() -> None:
     rows = [row | {"id": at, name: wrong[name]} for at, name in enumerate(wrong, 5)]
     ((entry,),) = reader.parse_gateway_sets("registrant", [row, *rows]).values()
     assert [mistake.row for mistake in reader.errors] == [each["id"] for each in rows]
-    assert (entry.enabled, one("registrant", row | {"state": 2}).enabled) == (True, False)
-    usual = one("registrant", row | {"expiry": None, "proxy": None})
+    assert (entry.enabled, only_gateway("registrant", row | {"state": 2}).enabled) == (True, False)
+    usual = only_gateway("registrant", row | {"expiry": None, "proxy": None})
     assert (usual.register, usual.uri, usual.number) == (3_600, row["registrar"], 4)
-    assert one("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
+    assert only_gateway("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
     assert (entry.uri, entry.registrar, entry.tag) == (row["proxy"], row["registrar"], "vip")
     assert (entry.name, entry.username, entry.password) == ("reg4", "4E+1us", "4.9E+3")
     assert entry.extension_fields == {
@@ -475,7 +475,7 @@ def test_registrant_row_is_read_completely() -> None:
 
 @pytest.mark.parametrize("order", [("trunk", "logins"), ("logins", "trunk")])
 def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, str]) -> None:
-    entry = one("dr_gateways", GATEWAY)
+    entry = only_gateway("dr_gateways", GATEWAY)
     account = {"uri": "sip:192.0.2.9", "username": "us", "register_seconds": 60}
     sets = {
         "trunk": GatewaySetSettings(table="dr_gateways"),
@@ -515,7 +515,7 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
 
 def test_dispatcher_gateways_are_ordered_by_priority() -> None:
     rows = [
-        one("dispatcher", {**OPENSIPS, "id": at, "priority": at}).legacy_fields for at in (2, 9, 5)
+        only_gateway("dispatcher", {**OPENSIPS, "id": at, "priority": at}).legacy_fields for at in (2, 9, 5)
     ]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}
     group = build_gateway_set_definitions(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]

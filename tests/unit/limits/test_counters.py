@@ -25,7 +25,7 @@ def columns() -> dict[str, int]:
     }
 
 
-def plain(text: str) -> str:
+def constant_name(text: str) -> str:
     return text.replace("-", "_").replace(":", "_").upper()
 
 
@@ -64,7 +64,7 @@ def test_each_constant_is_named_like_its_column():
     names = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
     for name, column in columns().items():
         group, _, rest = names[column].partition(":")
-        assert plain(name) in {plain(rest), plain(f"{group}:{rest}")}
+        assert constant_name(name) in {constant_name(rest), constant_name(f"{group}:{rest}")}
 
 
 def test_status_classes_map_to_their_columns():

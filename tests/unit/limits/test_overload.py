@@ -42,7 +42,7 @@ ORDER = (
     KIND_OTHER_REQUEST,
     KIND_REGISTER_REFRESH,
 )
-TURN = 0.005
+ITERATION_S = 0.005
 DRAWS = st.integers(0, 0xFFFFFFFF)
 DELAYS = st.lists(st.floats(0, 10), max_size=200)
 REQUEST = (
@@ -55,14 +55,14 @@ def shedder(**rules: float) -> LoadShedder:
     return LoadShedder(OverloadRules(**rules))  # type: ignore[arg-type]
 
 
-def pressed(delays: list[float], offered: dict[int, int]) -> LoadShedder:
+def loaded_shedder(delays: list[float], offered: dict[int, int]) -> LoadShedder:
     """Return a shedder that has observed `delays`, with `offered` requests per iteration."""
     load_shedder = shedder()
     for number, delay in enumerate(delays):
         for kind, count in offered.items():
             for _ in range(count):
                 load_shedder.decide_admission(kind, 0xFFFFFFFF)
-        load_shedder.observe_queue_delay(delay, delay, number * TURN)
+        load_shedder.observe_queue_delay(delay, delay, number * ITERATION_S)
     return load_shedder
 
 
@@ -78,16 +78,16 @@ class Queue:
     def run(self, seconds: float, load: float, kind: int = KIND_NEW_INVITE) -> list[float]:
         """Simulate `seconds` of load and return the delay of each iteration."""
         delays = []
-        for _ in range(round(seconds / TURN)):
-            self.now += TURN
+        for _ in range(round(seconds / ITERATION_S)):
+            self.now += ITERATION_S
             for _ in range(10):
                 self.number += 1
                 if (
                     self.shedder.decide_admission(kind, shedding_hash(b"%064d" % self.number, 1))
                     == VERDICT_ADMIT
                 ):
-                    self.waiting += TURN * load / 10
-            standing = self.waiting = max(self.waiting - TURN, 0.0)
+                    self.waiting += ITERATION_S * load / 10
+            standing = self.waiting = max(self.waiting - ITERATION_S, 0.0)
             self.shedder.observe_queue_delay(self.waiting, standing, self.now)
             delays.append(self.waiting)
         return delays
@@ -95,7 +95,7 @@ class Queue:
 
 @given(DELAYS, DRAWS, st.booleans())
 def test_established_traffic_is_never_shed(delays, drawn, late):
-    load_shedder = pressed(delays, {KIND_NEW_INVITE: 3, KIND_OPTIONS: 1})
+    load_shedder = loaded_shedder(delays, {KIND_NEW_INVITE: 3, KIND_OPTIONS: 1})
     load_shedder.is_too_old_to_reject = late
     assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, drawn) == VERDICT_ADMIT
     # nor is an unknown kind
@@ -104,7 +104,7 @@ def test_established_traffic_is_never_shed(delays, drawn, late):
 
 @given(DELAYS, st.dictionaries(st.sampled_from(ORDER), st.integers(0, 5)))
 def test_less_important_requests_are_shed_first(delays, offered):
-    load_shedder = pressed(delays, offered)
+    load_shedder = loaded_shedder(delays, offered)
     assert 0 <= load_shedder.shed_fraction <= 1
     assert (
         load_shedder.shedding_threshold(KIND_OPTIONS)
@@ -124,16 +124,16 @@ def test_less_important_requests_are_shed_first(delays, offered):
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
 def test_longer_queues_shed_more(delays, more):
-    less = pressed(sorted(delays), {KIND_NEW_INVITE: 1})
-    longer = pressed([delay + more for delay in sorted(delays)], {KIND_NEW_INVITE: 1})
+    less = loaded_shedder(sorted(delays), {KIND_NEW_INVITE: 1})
+    longer = loaded_shedder([delay + more for delay in sorted(delays)], {KIND_NEW_INVITE: 1})
     assert longer.shed_fraction >= less.shed_fraction - 1e-9
 
 
 def test_maximum_pressure_sheds_all_new_requests():
-    load_shedder = pressed([10.0] * 200, dict.fromkeys(ORDER, 1))
+    load_shedder = loaded_shedder([10.0] * 200, dict.fromkeys(ORDER, 1))
     assert load_shedder.shed_fraction == 1
     assert {load_shedder.shedding_threshold(kind) for kind in ORDER} == {65_536}
-    load_shedder.observe_queue_delay(0.0, 0.0, 200 * TURN)
+    load_shedder.observe_queue_delay(0.0, 0.0, 200 * ITERATION_S)
     assert load_shedder.is_shedding, "shedding continues in an idle iteration"
 
 
@@ -141,10 +141,10 @@ def test_nothing_is_shed_without_a_standing_queue():
     load_shedder = shedder()
     for number in range(1_000):
         standing = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
-        load_shedder.observe_queue_delay(1.0, standing, number * TURN)
+        load_shedder.observe_queue_delay(1.0, standing, number * ITERATION_S)
     assert load_shedder.shed_fraction == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
-        load_shedder.observe_queue_delay(waited, 0.0, 1_001 * TURN)
+        load_shedder.observe_queue_delay(waited, 0.0, 1_001 * ITERATION_S)
         assert load_shedder.is_shedding == is_active, (
             "only a request that has waited very long is shed"
         )
@@ -329,7 +329,7 @@ def test_new_rules_take_effect_at_once():
         load_shedder.retry_after,
     ) == other
     for number in range(100):
-        load_shedder.observe_queue_delay(0.1, 0.1, number * TURN)
+        load_shedder.observe_queue_delay(0.1, 0.1, number * ITERATION_S)
     assert load_shedder.shed_fraction == 0
 
 

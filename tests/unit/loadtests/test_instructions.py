@@ -22,7 +22,7 @@ from workers.udp import event_loop
 # Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.
-BOUNDS = {
+INSTRUCTION_LIMITS = {
     "options": 13_690,
     "register": 22_580,
     "restarted": 22_580,
@@ -45,7 +45,7 @@ BOUNDS = {
 @pytest.fixture(scope="module")
 def costs(tmp_path_factory):
     """Return the instruction count of one operation of each kind."""
-    profiles = run_profiler(tuple(BOUNDS), 1, tmp_path_factory.mktemp("profiles"))
+    profiles = run_profiler(tuple(INSTRUCTION_LIMITS), 1, tmp_path_factory.mktemp("profiles"))
     return {
         operation: instructions_per_operation(profile, 1) for operation, profile in profiles.items()
     }
@@ -60,14 +60,14 @@ def costs(tmp_path_factory):
 @pytest.mark.skipif(
     "avx2" not in Path("/proc/cpuinfo").read_text(), reason="libc copies differently without AVX2"
 )
-@pytest.mark.parametrize("operation", BOUNDS)
+@pytest.mark.parametrize("operation", INSTRUCTION_LIMITS)
 def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
     for run in (1, 2, 3):  # retry, because memory layout alone changes the count by about 1 %
-        if cost > BOUNDS[operation]:
+        if cost > INSTRUCTION_LIMITS[operation]:
             again = run_profiler([operation], PROFILED_BATCH_COUNT, tmp_path, 1_000 * run)
             cost = min(cost, instructions_per_operation(again[operation]))
-    assert cost <= BOUNDS[operation]
+    assert cost <= INSTRUCTION_LIMITS[operation]
 
 
 # The message path is compiled: of the project's code, only the policy is interpreted.

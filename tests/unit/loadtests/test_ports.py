@@ -8,7 +8,7 @@ from loadtests.machine import ports
 
 
 @pytest.fixture(autouse=True)
-def _few(monkeypatch: pytest.MonkeyPatch) -> None:
+def _small_port_range(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "LAST_PORT", ports.FIRST_PORT + 59)
     monkeypatch.setattr(ports, "_allocated_ports", {})
 

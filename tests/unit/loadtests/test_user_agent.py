@@ -21,7 +21,7 @@ from loadtests.phones.wire import (
 from proxy.sip.message import parse
 
 
-def line_at(address: str) -> SharedPhoneSocket:
+def socket_at(address: str) -> SharedPhoneSocket:
     """Return a `SharedPhoneSocket` with the given address and no open socket."""
     line = SharedPhoneSocket(("192.0.2.9", 5060))
     line.address = address
@@ -31,7 +31,7 @@ def line_at(address: str) -> SharedPhoneSocket:
 @pytest.fixture
 def call() -> OutgoingCall:
     credentials = Credentials("a", "p")
-    line = line_at("192.0.2.1:5070")
+    line = socket_at("192.0.2.1:5070")
     return OutgoingCall(
         line, "b", "answer", TrafficCounters(), random.Random(1), credentials, "example.com"
     )
@@ -144,7 +144,7 @@ def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
     routes = "Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\n"
     invite = Packet(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
     answer = build_response(
-        line_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>"
+        socket_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>"
     )
     return Packet(answer.encode())
 

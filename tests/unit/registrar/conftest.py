@@ -45,7 +45,7 @@ class Registrar:
     def __init__(self, table: RacingTable) -> None:
         self.table = table
         self.clock = HybridClock()
-        self.faults = LocationErrorCounts()
+        self.error_counts = LocationErrorCounts()
         self.rules = RegistrarRules([b"example.com", b"192.0.2.1"])
         self.source = Address.parse(b"198.51.100.7", 5060)
 
@@ -56,11 +56,11 @@ class Registrar:
     def editor(self) -> LocationEditor:
         return LocationEditor(self.table, self.rules, self.clock)
 
-    def made(self) -> save.Registrar:
-        return save.Registrar(self.table, self.rules, self.clock, self.faults)
+    def new_registrar(self) -> save.Registrar:
+        return save.Registrar(self.table, self.rules, self.clock, self.error_counts)
 
     def send(self, request: Message, now: int = NOW) -> RegisterResult:
-        return self.made().save(request, self.source, LISTENER, now * 1000)
+        return self.new_registrar().save(request, self.source, LISTENER, now * 1000)
 
     def register(self, *lines: bytes, now: int = NOW, **fields: Any) -> RegisterResult:
         return self.send(register(*lines, **fields), now)

@@ -178,11 +178,11 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
 
 
 # a version that no clock can reach
-ETERNAL = encode([phone()])[:8] + b"\xff" * 8 + encode([phone()])[16:]
+IMPOSSIBLE_VERSION = encode([phone()])[:8] + b"\xff" * 8 + encode([phone()])[16:]
 
 
 @pytest.mark.parametrize(
-    "broken", [b"", bytes(8), b"\1\0\0\0\x08\0\0\0", encode([phone()]) + b"x", ETERNAL]
+    "broken", [b"", bytes(8), b"\1\0\0\0\x08\0\0\0", encode([phone()]) + b"x", IMPOSSIBLE_VERSION]
 )
 def test_invalid_record_is_rejected(broken):
     assert binding_count(broken) == -1

@@ -120,11 +120,11 @@ def test_lookup_in_other_domains_also_filters_by_method(registrar):
     registrar.register(C1, b"Allow: INVITE", to=b"<sip:alice@a>")  # neither first nor last
     called = parse_uri(b"sip:alice@example.org")
     for method, found in (("INVITE", 1), ("MESSAGE", 0)):
-        assert len(registrar.made().lookup_targets(called, method, NOW)) == found
+        assert len(registrar.new_registrar().lookup_targets(called, method, NOW)) == found
     for aor in (b"alice@example.org", b"alice@example.com"):
         registrar.table.commit(aor, 0, b"garbage", NOW, 1)
-    assert len(registrar.made().lookup_targets(called, "INVITE", NOW)) == 1
-    assert registrar.faults.corrupt_records == 2
+    assert len(registrar.new_registrar().lookup_targets(called, "INVITE", NOW)) == 1
+    assert registrar.error_counts.corrupt_records == 2
 
 
 def test_node_serves_the_domains_in_the_domain_table(tmp_path):
@@ -199,7 +199,7 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
         binding.expires = NOW + 600
         registrar.editor.add_binding(former, binding, NOW, NOW * 1000)
     uri = parse_uri(b"sip:" + to)
-    assert len(registrar.made().lookup_targets(uri, "INVITE", NOW)) == 2
+    assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
     registrar.version_clock = HybridClock()  # as in another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
@@ -211,7 +211,7 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
         b"sip:alice@198.51.100.2",
     ]
     assert former == result.aor or registrar.contacts(former) == []
-    assert len(registrar.made().lookup_targets(uri, "INVITE", NOW)) == 2
+    assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 2
 
 
 # -- Settings validation and granted expiry -------------------------------------------------------

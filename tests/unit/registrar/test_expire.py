@@ -47,12 +47,12 @@ def test_concurrent_refresh_wins_over_expiry(registrar):
     registrar.table.race_count = 1
     assert (
         expire_bindings(
-            registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150), registrar.faults
+            registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150), registrar.error_counts
         )
         == 0
     )
     assert len(registrar.contacts()) == 2
-    assert registrar.faults.commit_conflicts == 1
+    assert registrar.error_counts.commit_conflicts == 1
 
 
 def test_expiry_gives_up_after_repeated_conflicts(registrar):
@@ -72,10 +72,10 @@ def test_an_unreadable_record_is_removed(registrar):
         1,
     )
     assert (
-        expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW), registrar.faults)
+        expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW), registrar.error_counts)
         == 0
     )
-    assert registrar.faults.corrupt_records == 2
+    assert registrar.error_counts.corrupt_records == 2
     assert registrar.table.count == 0
 
 

@@ -151,7 +151,7 @@ def test_target_uses_the_latest_source_address_and_listener(registrar):
     registrar.register(C1)
     registrar.source = Address.parse(b"203.0.113.9", 40_000)
     for cseq, listener in enumerate((LISTENER, b"192.0.2.1:5080"), 2):
-        registrar.made().save(register(C1, cseq=cseq), registrar.source, listener, NOW * 1000)
+        registrar.new_registrar().save(register(C1, cseq=cseq), registrar.source, listener, NOW * 1000)
         (phone,) = lookup(registrar.table, AOR, "INVITE", NOW)
         assert (phone.received, phone.socket, phone.flags) == (b"203.0.113.9:40000", listener, 1)
 

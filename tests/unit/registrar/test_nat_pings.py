@@ -253,19 +253,19 @@ def test_responses_with_other_branches_are_not_ping_responses(registrar):
     )
 
 
-def answer(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";") -> bytes:
+def ping_response(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";") -> bytes:
     via = b"Via: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bKnat%b%brport=5060\r\n" % (number, end)
     return b"SIP/2.0 %b Everything is fine\r\n%b\r\n" % (status, via)
 
 
 def test_ping_response_is_recognized_by_its_branch():
     ours = 299 << 32 | 0x0FFFFF2A
-    assert parse_ping_response(answer()) == ours
-    assert parse_ping_response(answer(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
-    assert parse_ping_response(answer(b"100")) == 100 << 32 | 0x0FFFFF2A
-    assert parse_ping_response(answer().replace(b"Knat", b"Kcat")) == -1
-    assert parse_ping_response(answer().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
-    assert {parse_ping_response(answer()[:end]) for end in range(len(answer()))} == {-1, ours}
+    assert parse_ping_response(ping_response()) == ours
+    assert parse_ping_response(ping_response(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
+    assert parse_ping_response(ping_response(b"100")) == 100 << 32 | 0x0FFFFF2A
+    assert parse_ping_response(ping_response().replace(b"Knat", b"Kcat")) == -1
+    assert parse_ping_response(ping_response().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
+    assert {parse_ping_response(ping_response()[:end]) for end in range(len(ping_response()))} == {-1, ours}
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ def test_ping_response_is_recognized_by_its_branch():
     ],
 )
 def test_bytes_accepted_in_a_ping_response(part, form, taken):
-    each = [parse_ping_response(answer(**{part: form % bytes([byte])})) for byte in range(256)]
+    each = [parse_ping_response(ping_response(**{part: form % bytes([byte])})) for byte in range(256)]
     assert bytes(byte for byte in range(256) if each[byte] >= 0) == taken
 
 

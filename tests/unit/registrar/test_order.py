@@ -16,7 +16,7 @@ from tests.unit.registrar.conftest import AOR, NOW, Registrar
 CSEQ_DELAY = 20
 
 
-class Bound(NamedTuple):
+class ModelBinding(NamedTuple):
     call_id: int
     cseq: int
     expires: int
@@ -34,10 +34,10 @@ class Model:
     """The bindings of one AoR, contact number -> Bound."""
 
     def __init__(self) -> None:
-        self.bound: dict[int, Bound] = {}
+        self.bindings: dict[int, ModelBinding] = {}
 
     def register(self, step: Step, now: int) -> bool:
-        live = {key: bound for key, bound in self.bound.items() if bound.expires > now}
+        live = {key: bound for key, bound in self.bindings.items() if bound.expires > now}
         touched = live if step.contacts is None else step.contacts
         older = [live[key] for key in touched if key in live]
         older = [bound for bound in older if bound.call_id == step.call_id]
@@ -57,9 +57,9 @@ class Model:
             live = {}
         for key, seconds in (step.contacts or {}).items():
             live.pop(key, None) if seconds == 0 else live.update(
-                {key: Bound(step.call_id, step.cseq, now + seconds, now)}
+                {key: ModelBinding(step.call_id, step.cseq, now + seconds, now)}
             )
-        self.bound = live
+        self.bindings = live
         return True
 
 
@@ -110,7 +110,7 @@ def test_registrar_matches_the_model(steps):
                     bound.cseq,
                     bound.expires,
                 )
-                for key, bound in model.bound.items()
+                for key, bound in model.bindings.items()
                 if bound.expires > now
             }
             assert len(lookup(table, AOR, "", now)) == len(found) or not accepted

@@ -18,7 +18,7 @@ PLAIN = b"Contact: <sip:alice@198.51.100.7>"
 HOSTS = (b"198.51.100.7:0", b"203.0.113.9", b"198.51.100.7", b"198.51.100.77")
 
 
-def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) -> object:
+def results_after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) -> object:
     """Send REGISTERs for one phone, return responses and bindings, and delete the record."""
     answers = []
     for cseq, lines in enumerate(registers, 1):
@@ -59,8 +59,8 @@ def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) 
 @pytest.mark.parametrize("source", [b"198.51.100.7", b"203.0.113.9"])
 def test_fast_path_matches_the_general_code(registrar, first, second, source):
     registrar.source = Address.parse(source, 5060)
-    general = after(registrar, (*first, GENERAL), (*second, GENERAL))
-    assert after(registrar, first, second) == general
+    general = results_after(registrar, (*first, GENERAL), (*second, GENERAL))
+    assert results_after(registrar, first, second) == general
 
 
 @pytest.mark.parametrize("longest", [0, 300])
@@ -85,8 +85,8 @@ def test_fast_path_matches_the_general_code(registrar, first, second, source):
 def test_fast_path_matches_for_any_to_uri_source_and_nat_expiry(registrar, to, source, longest):
     registrar.use(nat_expires=longest)
     registrar.source = Address.parse(*source)
-    general = after(registrar, (PLAIN, GENERAL), (PLAIN, GENERAL), to=to)
-    assert after(registrar, (PLAIN,), (PLAIN,), to=to) == general
+    general = results_after(registrar, (PLAIN, GENERAL), (PLAIN, GENERAL), to=to)
+    assert results_after(registrar, (PLAIN,), (PLAIN,), to=to) == general
 
 
 def test_refresh_from_a_new_nat_port_updates_received(registrar):
@@ -117,8 +117,8 @@ def test_refresh_binds_the_contact_to_its_current_connection(registrar, longest)
     hidden = b"Contact: <sip:alice@x.invalid;transport=ws>"
     first, other = (address_with_transport(registrar.source, WS, flow) for flow in (7, 8))
     registrar.source = first
-    general = after(registrar, (hidden, GENERAL), (hidden, GENERAL))
-    assert after(registrar, (hidden,), (hidden,)) == general
+    general = results_after(registrar, (hidden, GENERAL), (hidden, GENERAL))
+    assert results_after(registrar, (hidden,), (hidden,)) == general
     registrar.register(hidden)
     registrar.source = other
     registrar.register(hidden, cseq=2)
@@ -148,7 +148,7 @@ def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
 
 def test_no_cached_state_leaks_from_one_phone_to_the_next(registrar):
     """A domain that has since been removed is not served from a cache either."""
-    made, found = registrar.made(), []
+    made, found = registrar.new_registrar(), []
     made.rules.domains.load_rows([[b"example.net", None, b"0"]])
     for cseq in (1, 2, 3):
         for aor, allow in ((b"bob@example.net", b"NOTIFY"), (b"eve@example.net", b"INVITE")):

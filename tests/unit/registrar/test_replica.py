@@ -13,8 +13,8 @@ from proxy.registrar.replica import BindingsCodec, binding_merge_key
 from proxy.registrar.tombstones import binding_key
 from proxy.versions.record_codec import merge_peer_record
 
-FORM = BindingsCodec()
-MOST_BINDINGS = 255
+CODEC = BindingsCodec()
+MAX_BINDINGS = 255
 
 
 def binding(
@@ -58,7 +58,7 @@ def as_record(bindings: list[Binding]) -> bytes:
 RECORDS = st.lists(BINDINGS, min_size=1, max_size=4).map(as_record)
 
 
-def same(a: bytes, b: bytes) -> bool:
+def have_same_bindings(a: bytes, b: bytes) -> bool:
     """Return True if two records hold the same bindings, in any order."""
     return sorted(encode([one]) for one in decode(a)) == sorted(encode([one]) for one in decode(b))
 
@@ -66,22 +66,22 @@ def same(a: bytes, b: bytes) -> bool:
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     everything = encode([binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)])
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
-    assert FORM.fingerprints(everything)[0] == FORM.fingerprints(encode([old]))[1] == 0
-    assert FORM.merge(encode([old]), everything) is everything
-    assert FORM.merge(everything, encode([old])) is everything
-    both = FORM.merge(encode([old, new]), everything)
+    assert CODEC.fingerprints(everything)[0] == CODEC.fingerprints(encode([old]))[1] == 0
+    assert CODEC.merge(encode([old]), everything) is everything
+    assert CODEC.merge(everything, encode([old])) is everything
+    both = CODEC.merge(encode([old, new]), everything)
     assert [one.contact for one in decode(both)] == [WILDCARD_CONTACT, b"sip:b"]
-    assert FORM.merge(both, encode([old])) is both
-    assert FORM.remove_expired_parts(both, 1, 0, 0, 6) == encode([new])
+    assert CODEC.merge(both, encode([old])) is both
+    assert CODEC.remove_expired_parts(both, 1, 0, 0, 6) == encode([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
         star = encode([binding(WILDCARD_CONTACT, origin=2, flags=TOMBSTONE_FLAG)])
-        assert len(decode(FORM.merge(encode([binding(origin=origin)]), star))) == left
+        assert len(decode(CODEC.merge(encode([binding(origin=origin)]), star))) == left
     stale = encode([*decode(everything), old])
-    assert FORM.merge(encode([binding(b"sip:c", 3)]), stale) == everything
-    assert FORM.merge(stale, encode([binding(b"sip:c", 3)])) == everything
+    assert CODEC.merge(encode([binding(b"sip:c", 3)]), stale) == everything
+    assert CODEC.merge(stale, encode([binding(b"sip:c", 3)])) == everything
     # without REMOVED it is a plain contact, not a wildcard
     by_hand = encode([binding(WILDCARD_CONTACT, version=5)])
-    assert len(decode(FORM.merge(encode([old]), by_hand))) == 2
+    assert len(decode(CODEC.merge(encode([old]), by_hand))) == 2
 
 
 def test_merge_orders_by_version_then_origin_then_removal():
@@ -97,33 +97,33 @@ def test_merge_orders_by_version_then_origin_then_removal():
     ]
     records.append(encode([binding(version=2, origin=2, flags=TOMBSTONE_FLAG | 1, call_id=b"b")]))
     for lower, higher in pairwise(records):
-        assert FORM.merge(lower, higher) is FORM.merge(higher, lower) is higher
+        assert CODEC.merge(lower, higher) is CODEC.merge(higher, lower) is higher
 
 
 @given(RECORDS, RECORDS)
 def test_merge_is_commutative(a, b):
-    assert same(FORM.merge(a, b), FORM.merge(b, a))
+    assert have_same_bindings(CODEC.merge(a, b), CODEC.merge(b, a))
 
 
 @given(RECORDS, RECORDS, RECORDS)
 def test_merge_is_associative(a, b, c):
-    assert same(FORM.merge(FORM.merge(a, b), c), FORM.merge(a, FORM.merge(b, c)))
+    assert have_same_bindings(CODEC.merge(CODEC.merge(a, b), c), CODEC.merge(a, CODEC.merge(b, c)))
 
 
 @given(RECORDS, RECORDS)
 def test_merge_is_idempotent(a, b):
-    assert FORM.merge(a, bytes(bytearray(a))) is a
-    once = FORM.merge(a, b)
-    assert FORM.merge(once, b) is once
-    assert FORM.merge(once, a) is once
+    assert CODEC.merge(a, bytes(bytearray(a))) is a
+    once = CODEC.merge(a, b)
+    assert CODEC.merge(once, b) is once
+    assert CODEC.merge(once, a) is once
 
 
 @given(RECORDS, RECORDS)
 def test_merged_record_is_valid_and_loses_nothing(a, b):
-    merged = FORM.merge(a, b)
-    assert FORM.is_valid_body(merged)
-    assert FORM.highest_version(a) == max(one.version for one in decode(a))
-    assert FORM.highest_version(merged) == max(FORM.highest_version(a), FORM.highest_version(b))
+    merged = CODEC.merge(a, b)
+    assert CODEC.is_valid_body(merged)
+    assert CODEC.highest_version(a) == max(one.version for one in decode(a))
+    assert CODEC.highest_version(merged) == max(CODEC.highest_version(a), CODEC.highest_version(b))
     both: dict[bytes, tuple[int, int]] = {}
     for record in (a, b):
         for i, one in enumerate(decode(record)):
@@ -138,7 +138,7 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
 
 @given(RECORDS, RECORDS)
 def test_stamps_depend_on_versions_but_not_on_order(a, b):
-    assert FORM.fingerprints(encode(decode(a)[::-1])) == FORM.fingerprints(a)
+    assert CODEC.fingerprints(encode(decode(a)[::-1])) == CODEC.fingerprints(a)
 
     def essence(record: bytes) -> set[tuple[object, ...]]:
         return {
@@ -152,30 +152,30 @@ def test_stamps_depend_on_versions_but_not_on_order(a, b):
             for i, o in enumerate(decode(record))
         }
 
-    assert (FORM.fingerprints(a) == FORM.fingerprints(b)) == (essence(a) == essence(b))
+    assert (CODEC.fingerprints(a) == CODEC.fingerprints(b)) == (essence(a) == essence(b))
 
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
 def test_brief_record_is_restored_only_from_matching_strings(a, b, noise):
-    brief = FORM.encode_delta(a, FORM.hash_static_part(a))
-    assert FORM.is_valid_body(brief)
-    assert FORM.highest_version(brief) == FORM.highest_version(a)
-    assert FORM.expand_delta(brief, a) == a
-    assert FORM.expand_delta(a, b) is a
-    assert FORM.expand_delta(brief, b) in (None, a)
-    assert FORM.expand_delta(brief, noise) is None
-    assert FORM.expand_delta(brief, None) is None
-    assert not FORM.is_valid_body(brief[:-1])
-    assert not FORM.is_valid_body(brief + b"x")
+    brief = CODEC.encode_delta(a, CODEC.hash_static_part(a))
+    assert CODEC.is_valid_body(brief)
+    assert CODEC.highest_version(brief) == CODEC.highest_version(a)
+    assert CODEC.expand_delta(brief, a) == a
+    assert CODEC.expand_delta(a, b) is a
+    assert CODEC.expand_delta(brief, b) in (None, a)
+    assert CODEC.expand_delta(brief, noise) is None
+    assert CODEC.expand_delta(brief, None) is None
+    assert not CODEC.is_valid_body(brief[:-1])
+    assert not CODEC.is_valid_body(brief + b"x")
 
 
 @given(st.binary(min_size=64, max_size=160))
 def test_random_brief_record_never_restores_to_an_invalid_record(noise):
     ours = encode([binding()])
     for body in (b"\2" + noise, b"\2\1" + bytes(2) + (72).to_bytes(4, "little") + noise[:64]):
-        if FORM.is_valid_body(body):
-            assert FORM.expand_delta(body, ours) is None or FORM.is_valid_body(
-                FORM.expand_delta(body, ours)
+        if CODEC.is_valid_body(body):
+            assert CODEC.expand_delta(body, ours) is None or CODEC.is_valid_body(
+                CODEC.expand_delta(body, ours)
             )
 
 
@@ -183,45 +183,45 @@ def test_refresh_is_encoded_as_a_brief_record():
     """The receiver needs only the same strings to restore it."""
     ours = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
     theirs = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
-    assert FORM.hash_static_part(ours) == FORM.hash_static_part(theirs)
-    brief = FORM.encode_delta(theirs, FORM.hash_static_part(theirs))
+    assert CODEC.hash_static_part(ours) == CODEC.hash_static_part(theirs)
+    brief = CODEC.encode_delta(theirs, CODEC.hash_static_part(theirs))
     assert len(brief) == 8 + 2 * 56 + 8
-    assert FORM.expand_delta(brief, ours) == theirs
+    assert CODEC.expand_delta(brief, ours) == theirs
     moved = encode([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
-    assert FORM.hash_static_part(moved) != FORM.hash_static_part(ours)
-    assert FORM.expand_delta(FORM.encode_delta(moved, FORM.hash_static_part(moved)), ours) is None
+    assert CODEC.hash_static_part(moved) != CODEC.hash_static_part(ours)
+    assert CODEC.expand_delta(CODEC.encode_delta(moved, CODEC.hash_static_part(moved)), ours) is None
 
 
 def test_malformed_brief_records_are_rejected():
     def brief(*versions: int) -> bytes:
         record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
-        return FORM.encode_delta(record, FORM.hash_static_part(record))
+        return CODEC.encode_delta(record, CODEC.hash_static_part(record))
 
     good = brief(1, 2)
     empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
     fewer, longer = good[:1] + b"\1" + good[2:], good[:4] + bytes([good[4] + 1]) + good[5:]
     more = good[:1] + b"\3" + good[2:]
     wrong = (brief(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, more, longer)
-    assert [FORM.is_valid_body(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
+    assert [CODEC.is_valid_body(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
 
 
 def test_wrong_string_lengths_are_detected_on_restore():
     ours = encode([binding(b"sip:a", 5)])
-    brief = bytearray(FORM.encode_delta(ours, FORM.hash_static_part(ours)))
+    brief = bytearray(CODEC.encode_delta(ours, CODEC.hash_static_part(ours)))
     brief[8 + 38] = 200  # the length of the contact
-    assert FORM.is_valid_body(bytes(brief))
-    assert FORM.expand_delta(bytes(brief), ours) is None
+    assert CODEC.is_valid_body(bytes(brief))
+    assert CODEC.expand_delta(bytes(brief), ours) is None
 
 
 def test_unreadable_record_loses_the_merge():
     good = encode([binding()])
-    assert FORM.merge(b"broken", good) is good
-    assert FORM.merge(good, b"broken") is good
+    assert CODEC.merge(b"broken", good) is good
+    assert CODEC.merge(good, b"broken") is good
 
 
 def test_malformed_records_are_rejected():
     good = encode([binding()])
-    assert FORM.is_valid_body(good)
+    assert CODEC.is_valid_body(good)
     for wrong in (
         b"",
         good[:-1],
@@ -231,7 +231,7 @@ def test_malformed_records_are_rejected():
         encode([binding(b"")]),
         encode([binding(), binding(b"sip:second", origin=0)]),
     ):
-        assert not FORM.is_valid_body(wrong)
+        assert not CODEC.is_valid_body(wrong)
 
 
 def test_prune_gives_bindings_of_other_nodes_a_grace_period():
@@ -245,14 +245,14 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
     )
 
     def left(now_s: int, before: int) -> list[bytes]:
-        kept = FORM.remove_expired_parts(record, 1, now_s, 5, before)
+        kept = CODEC.remove_expired_parts(record, 1, now_s, 5, before)
         return [one.contact for one in decode(kept)] if kept else []
 
-    assert FORM.remove_expired_parts(record, 1, 99, 5, 7) is record
+    assert CODEC.remove_expired_parts(record, 1, 99, 5, 7) is record
     assert left(100, 7) == [b"sip:theirs", b"sip:ever", b"sip:gone"]
     assert left(105, 7) == [b"sip:ever", b"sip:gone"]
     assert left(105, 8) == [b"sip:ever"]
-    assert FORM.remove_expired_parts(encode([binding(expires=9)]), 1, 10, 5, 0) is None
+    assert CODEC.remove_expired_parts(encode([binding(expires=9)]), 1, 10, 5, 0) is None
 
 
 def test_joining_a_peer_record_with_the_local_one():
@@ -280,14 +280,14 @@ def test_joining_a_peer_record_with_the_local_one():
 
 
 def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
-    half = MOST_BINDINGS // 2 + 1
+    half = MAX_BINDINGS // 2 + 1
     ours = encode([binding(b"sip:%03d" % n, 9) for n in range(half)])
     theirs = encode(
         [binding(b"sip:%03d" % n, 10, flags=TOMBSTONE_FLAG) for n in range(half, 2 * half)]
     )
     everything = encode([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
-    bindings = decode(FORM.merge(FORM.merge(ours, everything), theirs))
-    assert len(bindings) == MOST_BINDINGS
+    bindings = decode(CODEC.merge(CODEC.merge(ours, everything), theirs))
+    assert len(bindings) == MAX_BINDINGS
     assert sum(not one.flags & TOMBSTONE_FLAG for one in bindings) == half
     assert WILDCARD_CONTACT in [one.contact for one in bindings], (
         "otherwise the bindings that it removed would reappear"
@@ -297,14 +297,14 @@ def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
 def test_excess_bindings_of_equal_version_are_dropped_deterministically():
     ours = encode([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
     theirs = encode([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
-    kept = [one.contact for one in decode(FORM.merge(ours, theirs))]
-    assert kept == [b"sip:%03d" % n for n in (*range(MOST_BINDINGS - 200), *range(200, 400))]
+    kept = [one.contact for one in decode(CODEC.merge(ours, theirs))]
+    assert kept == [b"sip:%03d" % n for n in (*range(MAX_BINDINGS - 200), *range(200, 400))]
 
 
 def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
     dead = [binding(b"sip:%d-" % n + b"x" * 480, n + 1, flags=TOMBSTONE_FLAG) for n in range(120)]
     alive = [binding(b"sip:me", 1)]
-    merged = FORM.merge(encode(dead[:60] + alive), encode(dead[60:]))
+    merged = CODEC.merge(encode(dead[:60] + alive), encode(dead[60:]))
     assert len(merged) <= 60_000
     bindings = decode(merged)
     assert b"sip:me" in [one.contact for one in bindings]
@@ -316,11 +316,11 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
 def test_extension_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
     one.extensions, three.extensions = {b"colour": b"red"}, {b"colour": b"blue" * 100}
-    merged = FORM.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
+    merged = CODEC.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
     assert [each.extensions for each in decode(merged)] == [one.extensions, {}, three.extensions]
-    assert FORM.is_valid_body(merged)
+    assert CODEC.is_valid_body(merged)
     without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
-    assert decode(FORM.merge(encode([without]), encode([one])))[0].extensions == one.extensions
-    assert decode(FORM.merge(encode([one]), encode([without])))[0].extensions == one.extensions
+    assert decode(CODEC.merge(encode([without]), encode([one])))[0].extensions == one.extensions
+    assert decode(CODEC.merge(encode([one]), encode([without])))[0].extensions == one.extensions
     broken = encode([one])[:-1] + b"red and more"
-    assert not FORM.is_valid_body(broken[:4] + len(broken).to_bytes(4, "little") + broken[8:])
+    assert not CODEC.is_valid_body(broken[:4] + len(broken).to_bytes(4, "little") + broken[8:])

@@ -428,16 +428,16 @@ def test_escaped_nul_does_not_truncate_the_aor(registrar):
 
 def test_a_corrupt_record_is_overwritten_and_counted(registrar):
     registrar.table.commit(AOR, 0, b"\x01 nothing like a record", NOW + 9, 1)
-    assert lookup(registrar.table, AOR, "INVITE", NOW, registrar.faults) == []
+    assert lookup(registrar.table, AOR, "INVITE", NOW, registrar.error_counts) == []
     assert registrar.register().headers == b""
     registrar.register(C1)
     assert registrar.contacts() == [URI1]
-    assert registrar.faults.corrupt_records == 3
+    assert registrar.error_counts.corrupt_records == 3
 
 
 def test_history_is_notified_before_the_commit(registrar):
     """Otherwise the event would be lost if the worker crashed in between."""
-    told, log, made = [], RecordingLog(), registrar.made()
+    told, log, made = [], RecordingLog(), registrar.new_registrar()
 
     def witness(news, expected):
         told.append((news, registrar.contacts(expected.aor)))
@@ -479,7 +479,7 @@ def test_expiry_event_has_the_address_of_the_phone(uri):
 
 def test_registration_after_expiry_counts_as_new(registrar):
     told = []
-    made = registrar.made()
+    made = registrar.new_registrar()
     made.on_binding_event = lambda news, _: told.append(news)
     for cseq, now in enumerate((NOW, NOW + 100, NOW + 3700), 1):
         made.save(register(C1, cseq=cseq), registrar.source, LISTENER, now * 1000)
@@ -509,7 +509,7 @@ def test_concurrent_commit_by_another_worker_is_preserved(registrar, times, line
     registrar.table.race_count = times
     result = registrar.register(line, cseq=2)
     assert (result.status, result.is_record_changed) == (200, True)
-    assert registrar.faults.commit_conflicts == times
+    assert registrar.error_counts.commit_conflicts == times
     assert sorted(registrar.contacts()) == [URI1, URI2]
     assert sorted(binding.cseq for binding in registrar.bindings()) == sorted([times - 1, 2])
 
@@ -523,7 +523,7 @@ def test_repeated_conflicts_give_503(registrar):
     result = registrar.register(C1)
     assert (result.status, result.headers) == (503, b"Retry-After: 30\r\n")
     assert registrar.contacts() == [URI2]
-    assert registrar.faults.commit_conflicts == 8
+    assert registrar.error_counts.commit_conflicts == 8
 
 
 def test_lock_timeout_gives_no_response(registrar):
@@ -532,13 +532,13 @@ def test_lock_timeout_gives_no_response(registrar):
         before = registrar.bindings()
         table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
         assert registrar.register(C1, cseq=cseq).status == 0
-        assert (registrar.faults.lock_timeouts, registrar.bindings()) == (cseq, before)
+        assert (registrar.error_counts.lock_timeouts, registrar.bindings()) == (cseq, before)
         table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
         assert registrar.register(C1, cseq=cseq).status == 200
 
 
 def test_full_table_gives_503_and_keeps_its_records(registrar):
-    made, come = registrar.made(), []
+    made, come = registrar.new_registrar(), []
     made.on_binding_event = lambda _, expected: come.append(expected.aor)
     requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]
     statuses = [
@@ -547,7 +547,7 @@ def test_full_table_gives_503_and_keeps_its_records(registrar):
     held = statuses.index(503)
     assert held >= 100
     assert set(statuses[held:]) == {503}
-    assert registrar.faults.table_full == 500 - held
+    assert registrar.error_counts.table_full == 500 - held
     assert registrar.table.count == held
     assert come == [b"user%d@example.com" % number for number in range(held)]
     seen = []

@@ -28,7 +28,7 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
     location_table.close()
 
 
-def bury(table: LocationTable, version: int) -> None:
+def add_tombstone(table: LocationTable, version: int) -> None:
     gone = make_binding_tombstone(Binding(C1), NOW, 7)
     # the newest tombstone of a record counts
     earlier = make_binding_tombstone(Binding(b"sip:earlier"), NOW, 7)
@@ -47,7 +47,7 @@ def versions(table: LocationTable) -> list[int]:
     return sorted(int(name[4:-2]) for name in names if name.startswith(b"gone"))
 
 
-def walk(graves: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -> int:
+def collect(graves: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -> int:
     """Tick the collector until it is idle; return the number of records removed."""
     removed = 0
     for _ in range(200):
@@ -57,20 +57,20 @@ def walk(graves: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -
 
 def test_tombstones_may_use_a_quarter_of_the_table(table):
     for number in range(1, SHARE + 1):
-        bury(table, number)
+        add_tombstone(table, number)
     assert not has_excess_tombstones(table)
-    assert walk(TombstoneCollector(table), settled=1000) == 0
-    bury(table, SHARE + 1)
+    assert collect(TombstoneCollector(table), settled=1000) == 0
+    add_tombstone(table, SHARE + 1)
     assert has_excess_tombstones(table)
 
 
 @pytest.mark.parametrize("limit", [1, 7, 10 * CAPACITY])
 def test_tombstones_known_to_all_nodes_are_removed_first(table, limit):
     for number in range(1, SHARE + 11):
-        bury(table, number)
+        add_tombstone(table, number)
     graves = TombstoneCollector(table)
     settled = SHARE + 6
-    walk(graves, settled, limit)
+    collect(graves, settled, limit)
     assert not has_excess_tombstones(table)
     assert set(versions(table)) >= set(range(settled, SHARE + 11))
     assert graves.deleted_unreplicated_count == 0
@@ -78,22 +78,22 @@ def test_tombstones_known_to_all_nodes_are_removed_first(table, limit):
 
 def test_oldest_tombstones_are_removed_next(table):
     for number in range(1, SHARE + 11):
-        bury(table, number)
+        add_tombstone(table, number)
     graves = TombstoneCollector(table)
     # The first scan collects ages and the second removes.
     assert [graves.scan_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
     assert graves.deleted_unreplicated_count == 10
     assert versions(table) == list(range(11, SHARE + 11))
     for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
-        bury(table, number)
+        add_tombstone(table, number)
     table.commit(b"unreadable@x", 0, b"garbage", NOW, 1)
-    assert walk(graves, 1, limit=5) == 10
+    assert collect(graves, 1, limit=5) == 10
     assert versions(table) == list(range(21, SHARE + 21))
 
 
 def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     for number in range(1, SHARE + 11):
-        bury(table, number)
+        add_tombstone(table, number)
     graves = TombstoneCollector(table)
     graves.scan_next_batch(0, 10 * CAPACITY), graves.scan_next_batch(0, SHARE // 2)
     assert graves.is_scanning
@@ -103,7 +103,7 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     assert (graves.scan_next_batch(0, 1), graves.is_scanning) == (0, False)
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
-            bury(table, number)
+            add_tombstone(table, number)
     assert [graves.scan_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
     assert versions(table) == list(range(103, SHARE + 103))
 
@@ -112,18 +112,18 @@ def test_last_free_slots_are_reserved_for_registrations(table):
     for number in range(ALL - 5):
         register(table, number)
     for number in range(1, 10):
-        bury(table, number)
+        add_tombstone(table, number)
     graves = TombstoneCollector(table)
-    walk(graves, settled=0)
+    collect(graves, settled=0)
     assert (graves.deleted_unreplicated_count, versions(table)) == (4, [5, 6, 7, 8, 9])
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
-    walk(graves, settled=0)
+    collect(graves, settled=0)
     assert (versions(table), graves.scan_next_batch(0, 1), graves.is_scanning) == ([], 0, False)
     assert table.count_aors_and_bindings() == (CAPACITY - 5, CAPACITY - 5)
 
 
-class Other:
+class TableOverride:
     """A table proxy that overrides selected methods."""
 
     def __init__(self, table: LocationTable, **way: object) -> None:
@@ -136,35 +136,35 @@ class Other:
 
 def test_record_changed_during_the_scan_is_kept(table):
     for number in range(1, SHARE + 3):
-        bury(table, number)
+        add_tombstone(table, number)
     graves = TombstoneCollector(table)
     scan = table.scan(0, 10 * CAPACITY)
     _, stamp = table.read_with_commit_stamp(b"gone1@x")
     live = Binding(C1)
     live.version, live.origin = 1, 7
     assert commit_bindings(table, b"gone1@x", stamp, [live])
-    graves.table = Other(table, scan=lambda *_: scan)  # a stale scan result
+    graves.table = TableOverride(table, scan=lambda *_: scan)  # a stale scan result
     assert graves.scan_next_batch(2, 10) == 0
     assert table.count_aors_and_bindings() == (1, 1)
 
 
 def test_lock_timeout_postpones_removal_to_a_later_scan(table):
     for number in range(1, SHARE + 3):
-        bury(table, number)
+        add_tombstone(table, number)
 
     def held(*record: object) -> bool:
         raise LockTimeout("held")
 
-    graves = TombstoneCollector(Other(table, commit=held))
-    assert walk(graves, settled=1000) == graves.deleted_unreplicated_count == 0
-    assert walk(TombstoneCollector(table), settled=1000) == SHARE + 2
+    graves = TombstoneCollector(TableOverride(table, commit=held))
+    assert collect(graves, settled=1000) == graves.deleted_unreplicated_count == 0
+    assert collect(TombstoneCollector(table), settled=1000) == SHARE + 2
 
 
 def test_crowded_table_stores_no_tombstone_for_an_unknown_aor(registrar):
     registrar.use(replicated=True)
     table = registrar.table
     for number in range(table.capacity // 4 + 1):
-        bury(table, number + 1)
+        add_tombstone(table, number + 1)
     for contact, expires in ((b"*", b"Expires: 0"), (b"<" + C1 + b">;expires=0", b"Expires: 9")):
         count = table.count
         assert registrar.register(b"Contact: " + contact, expires).status == 200

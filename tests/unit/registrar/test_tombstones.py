@@ -17,7 +17,7 @@ from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
 C1, C2 = b"sip:alice@198.51.100.7", b"sip:alice@198.51.100.8"
 FLOW = b';+sip.instance="<urn:uuid:A>";reg-id=1'
-FORM = BindingsCodec()
+CODEC = BindingsCodec()
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def live(registrar: Registrar) -> list[bytes]:
     ]
 
 
-def dead(registrar: Registrar) -> list[bytes]:
+def tombstone_keys(registrar: Registrar) -> list[bytes]:
     return [
         binding_key(binding) for binding in registrar.bindings() if binding.flags & TOMBSTONE_FLAG
     ]
@@ -60,7 +60,7 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
     assert node.table.gauge_total == TOMBSTONE_GAUGE_VALUE
-    assert FORM.is_valid_body(record(node))
+    assert CODEC.is_valid_body(record(node))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     node.clock = HybridClock()
     change(node)
     assert max(binding.version for binding in node.bindings()) > before
-    assert {b"sip:gone@h", b"*"} & set(dead(node)), "removed bindings keep their tombstones"
+    assert {b"sip:gone@h", b"*"} & set(tombstone_keys(node)), "removed bindings keep their tombstones"
 
 
 def test_flow_tombstone_has_instance_and_reg_id(node):
@@ -97,17 +97,17 @@ def test_flow_tombstone_has_instance_and_reg_id(node):
     (left,) = node.bindings()
     assert (left.contact, left.instance, left.reg_id) == (b"", b"<urn:uuid:A>", 1)
     assert binding_key(left) == binding_merge_key(record(node), 8) == b"<urn:uuid:a>\x001"
-    assert FORM.is_valid_body(record(node))
+    assert CODEC.is_valid_body(record(node))
 
 
 def test_removing_one_of_two_contacts_keeps_the_other(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     result = node.register(contact(C1), b"Expires: 0", cseq=2)
     assert result.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), dead(node), node.table.gauge_total) == ([C2], [C1], 1)
+    assert (live(node), tombstone_keys(node), node.table.gauge_total) == ([C2], [C1], 1)
     refresh = node.register(contact(C2), cseq=3, now=NOW + 10)
     assert refresh.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
-    assert (live(node), dead(node), node.table.gauge_total) == ([C2], [C1], 1)
+    assert (live(node), tombstone_keys(node), node.table.gauge_total) == ([C2], [C1], 1)
     # earlier than the live binding's expiry
     assert node.table.expires_at(AOR) == NOW + MIN_TOMBSTONE_AGE_S
     assert [binding.origin for binding in node.bindings()] == [7, 7]
@@ -127,16 +127,16 @@ def test_evicted_contacts_leave_tombstones(registrar):
     registrar.use(replicated=True, max_contacts=1, when_full="replace")
     registrar.register(contact(C1))
     registrar.register(contact(C2), call_id=b"other", now=NOW + 1)
-    assert (live(registrar), dead(registrar)) == ([C2], [C1])
+    assert (live(registrar), tombstone_keys(registrar)) == ([C2], [C1])
     assert registrar.register(contact(C1), call_id=b"third", now=NOW + 2).status == 200
-    assert (live(registrar), dead(registrar)) == ([C1], [C2])
+    assert (live(registrar), tombstone_keys(registrar)) == ([C1], [C2])
 
 
 @pytest.mark.parametrize(("more", "left"), [(b"", [b"sip:a@HOST.example"]), (FLOW, [])])
 def test_respelled_contact_leaves_a_tombstone_unless_it_is_a_flow(node, more, left):
     node.register(contact(b"sip:a@HOST.example", more))
     node.register(contact(b"sip:a@host.example", more), cseq=2)
-    assert (live(node), dead(node)) == ([b"sip:a@host.example"], left)
+    assert (live(node), tombstone_keys(node)) == ([b"sip:a@host.example"], left)
 
 
 def test_removing_an_unknown_contact_leaves_a_tombstone(node):
@@ -145,10 +145,10 @@ def test_removing_an_unknown_contact_leaves_a_tombstone(node):
         contact(C1, b";expires=0") + b", " + b"<" + C2 + b">" + FLOW + b";expires=0"
     )
     assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
-    assert dead(node) == [C1, b"<urn:uuid:a>\x001"]
+    assert tombstone_keys(node) == [C1, b"<urn:uuid:a>\x001"]
     theirs = Binding(C1, b"c1@phone", 1)
     theirs.version, theirs.origin = (NOW * 1000 - 5) << 16, 8
-    merged = FORM.merge(record(node), encode([theirs]))
+    merged = CODEC.merge(record(node), encode([theirs]))
     assert all(binding.flags & TOMBSTONE_FLAG for binding in decode(merged))
 
 
@@ -166,8 +166,8 @@ def test_tombstones_are_limited_and_the_newest_are_kept(node):
         uri = b"sip:a@192.0.2.1:%d" % (10_000 + number)
         node.register(contact(uri), cseq=2 * number + 1, now=NOW + number)
         node.register(contact(uri, b";expires=0"), cseq=2 * number + 2, now=NOW + number)
-        assert len(dead(node)) == min(number + 1, bounds.MAX_CONTACT_TOMBSTONES)
-    left = dead(node)
+        assert len(tombstone_keys(node)) == min(number + 1, bounds.MAX_CONTACT_TOMBSTONES)
+    left = tombstone_keys(node)
     assert b"sip:a@192.0.2.1:%d" % (10_000 + many - 1) in left
     assert b"sip:a@192.0.2.1:10000" not in left
 
@@ -176,13 +176,13 @@ def test_operator_removal_leaves_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     assert node.editor.remove_contact(AOR, C1, NOW, NOW * 1000)
     assert not node.editor.remove_contact(AOR, C1, NOW, NOW * 1000)
-    assert (live(node), dead(node), node.bindings()[1].origin) == ([C2], [C1], 7)
+    assert (live(node), tombstone_keys(node), node.bindings()[1].origin) == ([C2], [C1], 7)
     added = Binding(C1)
     added.origin = 7
     node.editor.add_binding(AOR, added, NOW, NOW * 1000)
-    assert (sorted(live(node)), dead(node)) == ([C1, C2], [])
+    assert (sorted(live(node)), tombstone_keys(node)) == ([C1, C2], [])
     assert node.editor.remove_aor(AOR, NOW * 1000)
-    assert (live(node), dead(node)) == ([], [b"*"])
+    assert (live(node), tombstone_keys(node)) == ([], [b"*"])
     assert [binding.modified for binding in node.bindings()] == [NOW]
     assert not node.editor.remove_aor(AOR, NOW * 1000)
     highest = max(binding.version for binding in node.bindings())
@@ -192,14 +192,14 @@ def test_operator_removal_leaves_tombstones(node):
 def test_flow_replaced_by_an_operator_leaves_a_tombstone(node):
     node.register(contact(C1, FLOW))
     node.editor.add_binding(AOR, Binding(C1), NOW, NOW * 1000)
-    assert (live(node), dead(node)) == ([C1], [b"<urn:uuid:a>\x001"])
+    assert (live(node), tombstone_keys(node)) == ([C1], [b"<urn:uuid:a>\x001"])
 
 
 def test_move_to_another_aor_uses_a_new_version_and_respects_tombstones(node):
     node.register(contact(C1), contact(C2), to=b"<sip:former@example.com>")
     node.register(contact(C1), b"Expires: 0")
     node.editor.move_bindings(b"former@example.com", AOR, NOW + 5, (NOW + 5) * 1000)
-    assert (live(node), dead(node), node.bindings()[0].modified) == ([C2], [C1], NOW + 5)
+    assert (live(node), tombstone_keys(node), node.bindings()[0].modified) == ([C2], [C1], NOW + 5)
     # all have expired
     node.editor.move_bindings(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)
     assert [binding.version >> 16 for binding in node.bindings()] == [(NOW + 9_000) * 1000]

@@ -23,7 +23,7 @@ CODEC = ScriptRecordCodec()
 NOW = 1_000_000
 
 
-def mark(at_ms: int, node: int) -> tuple[int, int]:
+def version_at(at_ms: int, node: int) -> tuple[int, int]:
     return at_ms << 16, node
 
 
@@ -35,7 +35,7 @@ def altered(part: PerNodeValue, **fields) -> PerNodeValue:
 def counted(
     record: ScriptTableRecord, node: int, by: int = 1, at_ms: int = NOW
 ) -> ScriptTableRecord:
-    return record.incremented(by, at_ms + 1_000, mark(at_ms, node), at_ms)
+    return record.incremented(by, at_ms + 1_000, version_at(at_ms, node), at_ms)
 
 
 def test_concurrent_increments_on_two_nodes_add_up():
@@ -74,30 +74,30 @@ def test_node_that_lost_its_tables_continues_counting():
 def test_set_or_remove_overrides_earlier_but_not_later_increments():
     old = counted(ScriptTableRecord(), 2, by=7)
     for new, value in (
-        (old.with_value(b"text", NOW + 900, mark(NOW + 1, 1), NOW + 1), b"text"),
-        (old.with_value(5, NOW + 900, mark(NOW + 1, 1), NOW + 1), 5),
-        (old.as_tombstone(mark(NOW + 1, 1), NOW + 1), None),
+        (old.with_value(b"text", NOW + 900, version_at(NOW + 1, 1), NOW + 1), b"text"),
+        (old.with_value(5, NOW + 900, version_at(NOW + 1, 1), NOW + 1), 5),
+        (old.as_tombstone(version_at(NOW + 1, 1), NOW + 1), None),
     ):
         assert new.merged_with(old) == old.merged_with(new) == new
         assert new.value(NOW + 2) == value
         # kept for as long as the replaced value could return
         assert new.expires_at_ms == NOW + 1_000
-    later = counted(old.as_tombstone(mark(NOW + 1, 1), NOW + 1), 2, at_ms=NOW + 2)
+    later = counted(old.as_tombstone(version_at(NOW + 1, 1), NOW + 1), 2, at_ms=NOW + 2)
     assert later.merged_with(old).value(NOW + 2) == 1
 
 
 def test_one_of_two_concurrent_sets_wins():
     for before in (ScriptTableRecord(), counted(ScriptTableRecord(), 3, at_ms=NOW - 1)):
-        one, two = (before.with_value(5, NOW + 900, mark(NOW, node), NOW) for node in (1, 2))
+        one, two = (before.with_value(5, NOW + 900, version_at(NOW, node), NOW) for node in (1, 2))
         assert one.merged_with(two) == two.merged_with(one) == two
 
 
 def test_numeric_string_can_be_incremented():
-    record = ScriptTableRecord().with_value(b"-5", NEVER_EXPIRES, mark(NOW, 1), NOW)
+    record = ScriptTableRecord().with_value(b"-5", NEVER_EXPIRES, version_at(NOW, 1), NOW)
     assert counted(record, 2, at_ms=NOW + 1).value(NOW + 1) == -4
     with pytest.raises(ValueError, match="stored value is a string"):
         counted(
-            ScriptTableRecord().with_value(b"5 calls", NEVER_EXPIRES, mark(NOW, 1), NOW),
+            ScriptTableRecord().with_value(b"5 calls", NEVER_EXPIRES, version_at(NOW, 1), NOW),
             2,
             at_ms=NOW + 1,
         )
@@ -106,17 +106,17 @@ def test_numeric_string_can_be_incremented():
 def test_change_discards_expired_and_replaced_parts():
     """No other node can bring back an expired or replaced part."""
     over, live = (
-        PerNodeValue(mark(NOW - 9, 2), 1, NOW, 7),
-        PerNodeValue(mark(NOW - 8, 3), 1, NOW + 9, 8),
+        PerNodeValue(version_at(NOW - 9, 2), 1, NOW, 7),
+        PerNodeValue(version_at(NOW - 8, 3), 1, NOW + 9, 8),
     )
-    record, now = ScriptTableRecord((5, 1), 50, (over, live)), mark(NOW, 1)
+    record, now = ScriptTableRecord((5, 1), 50, (over, live)), version_at(NOW, 1)
     own = PerNodeValue(now, 1, NOW + 9, 2)
     assert record.incremented(2, NOW + 1_000, now, NOW) == ScriptTableRecord(
         over.created_version, 50, (live, own)
     )
     assert record.as_tombstone(now, NOW) == ScriptTableRecord(now, NOW + 9)
     assert record.with_value(2, NOW + 9, now, NOW) == ScriptTableRecord(
-        mark(NOW, 0), NOW + 9, (own,)
+        version_at(NOW, 0), NOW + 9, (own,)
     )
     assert [script_record.newest_version for script_record in (record, ScriptTableRecord(now))] == [
         live.created_version[0],
@@ -130,11 +130,11 @@ def test_change_discards_expired_and_replaced_parts():
 
 def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
-    parts = tuple(PerNodeValue(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
+    parts = tuple(PerNodeValue(version_at(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
     record = ScriptTableRecord(node_values=parts)
     assert (
         record.expires_at_ms
-        == record.as_tombstone(mark(NOW, 1), NOW).tombstone_expires_at_ms
+        == record.as_tombstone(version_at(NOW, 1), NOW).tombstone_expires_at_ms
         == NOW + 9
     )
     assert counted(record, 9).deleted_up_to_version == parts[1].created_version, (
@@ -145,10 +145,10 @@ def test_record_lifetime_covers_all_of_its_parts():
 def test_latest_of_a_string_and_numbers_wins():
     """One node wrote a number without having seen the string, or the reverse."""
     text, early, late, own = (
-        PerNodeValue(mark(NOW - 9, 1), 1, NOW + 9, b"x"),
-        PerNodeValue(mark(NOW - 8, 1), 1, NOW + 5, 2),
-        PerNodeValue(mark(NOW - 7, 1), 1, NOW + 7, 4),
-        PerNodeValue(mark(NOW, 2), 1, NOW + 7, 1),
+        PerNodeValue(version_at(NOW - 9, 1), 1, NOW + 9, b"x"),
+        PerNodeValue(version_at(NOW - 8, 1), 1, NOW + 5, 2),
+        PerNodeValue(version_at(NOW - 7, 1), 1, NOW + 7, 4),
+        PerNodeValue(version_at(NOW, 2), 1, NOW + 7, 1),
     )
     record = ScriptTableRecord(node_values=(text, early, late))
     assert record.value(NOW) == 6
@@ -171,7 +171,7 @@ def test_latest_of_a_string_and_numbers_wins():
 def test_nodes_agree_on_any_two_states_of_a_part():
     states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # later entries win
     bodies = [
-        encode(ScriptTableRecord(node_values=(PerNodeValue(mark(NOW, 1), *state),)))
+        encode(ScriptTableRecord(node_values=(PerNodeValue(version_at(NOW, 1), *state),)))
         for state in states
     ]
     for before, after in pairwise(bodies):
@@ -182,7 +182,7 @@ def test_nodes_agree_on_any_two_states_of_a_part():
 
 def test_only_the_newest_parts_are_kept_when_too_many_nodes_count():
     parts = tuple(
-        PerNodeValue(mark(NOW, node), 1, NOW, 1)
+        PerNodeValue(version_at(NOW, node), 1, NOW, 1)
         for node in range(1, MAX_NODES_PER_SCRIPT_COUNTER + 2)
     )
     many, last = (
@@ -209,7 +209,7 @@ def test_nodes_converge(steps):
     nodes, now = [ScriptTableRecord(), ScriptTableRecord(), ScriptTableRecord()], NOW
     for what, node, other, passes_ms in steps:
         now += passes_ms
-        record, here = nodes[node], mark(now, node + 1)
+        record, here = nodes[node], version_at(now, node + 1)
         if what == "hear":
             nodes[node] = record.merged_with(nodes[other])
         elif what == "remove":
@@ -231,14 +231,14 @@ def test_nodes_converge(steps):
 
 
 def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
-    body = encode(ScriptTableRecord((0, 0), 0, (PerNodeValue(mark(NOW, 1), 1, NOW, b"x"),)))
+    body = encode(ScriptTableRecord((0, 0), 0, (PerNodeValue(version_at(NOW, 1), 1, NOW, b"x"),)))
     kept = [
         CODEC.remove_expired_parts(body, 1, NOW // 1_000 + later, 30, 0)
         for later in (-1, 0, 29, 30)
     ]
     assert kept == [body, body, body, None]
-    ever = encode(ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, mark(NOW, 1), NOW))
-    assert CODEC.remove_expired_parts(ever, 1, NOW, 30, mark(NOW + 1, 1)[0]) is ever
+    ever = encode(ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, version_at(NOW, 1), NOW))
+    assert CODEC.remove_expired_parts(ever, 1, NOW, 30, version_at(NOW + 1, 1)[0]) is ever
     for until_ms, stays in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
         gone = encode(ScriptTableRecord((7, 1), until_ms))
         assert [
@@ -250,33 +250,33 @@ def test_live_and_removed_records_have_separate_stamps():
     CODEC.compute_fingerprints(encode(there := counted(ScriptTableRecord(), 1)))
     assert CODEC.live_data_fingerprint
     assert not CODEC.tombstone_fingerprint
-    CODEC.compute_fingerprints(encode(there.as_tombstone(mark(NOW + 1, 1), NOW + 1)))
+    CODEC.compute_fingerprints(encode(there.as_tombstone(version_at(NOW + 1, 1), NOW + 1)))
     assert CODEC.tombstone_fingerprint
     assert not CODEC.live_data_fingerprint
     stamps = {
         CODEC.fingerprints(encode(each)) for each in (there, counted(there, 1), counted(there, 2))
     }
     assert len(stamps) == 3, "each counter state has its own fingerprint"
-    assert CODEC.highest_version(encode(there)) == mark(NOW, 1)[0]
+    assert CODEC.highest_version(encode(there)) == version_at(NOW, 1)[0]
 
 
 def test_impossible_records_are_rejected():
     one, two = (
-        PerNodeValue(mark(NOW, 1), 1, 5, b"x"),
-        PerNodeValue(mark(NOW, 2), 1, 5, b"x" * MAX_SCRIPT_TABLE_VALUE_BYTES),
+        PerNodeValue(version_at(NOW, 1), 1, 5, b"x"),
+        PerNodeValue(version_at(NOW, 2), 1, 5, b"x" * MAX_SCRIPT_TABLE_VALUE_BYTES),
     )
     assert decode(encode(ScriptTableRecord((0, 0), 9, (one, two)))).node_values == (one, two)
     for parts in (
         (two, one),
         (one, one),
-        (altered(one, created_version=mark(NOW, 0)),),
+        (altered(one, created_version=version_at(NOW, 0)),),
         (altered(two, value=b"x" * (MAX_SCRIPT_TABLE_VALUE_BYTES + 1)),),
     ):
         with pytest.raises(CorruptRecord):
             decode(encode(ScriptTableRecord((0, 0), 9, parts)))
     with pytest.raises(CorruptRecord):
         # a part older than the record's cut-off
-        decode(encode(ScriptTableRecord(mark(NOW, 1), 9, (one,))))
+        decode(encode(ScriptTableRecord(version_at(NOW, 1), 9, (one,))))
 
 
 @given(st.binary(max_size=80))
@@ -292,10 +292,10 @@ def test_random_bytes_are_either_valid_or_rejected(body):
 
 def test_increment_can_restart_the_expiry_of_the_own_part():
     shared = counted(ScriptTableRecord(), 1).merged_with(counted(ScriptTableRecord(), 2, by=40))
-    later = shared.incremented(1, NOW + 5_000, mark(NOW + 1, 1), NOW + 1, True)
+    later = shared.incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW + 1, True)
     assert [later.value(NOW + ms) for ms in (999, 1_000, 5_000)] == [42, 2, None]
     assert shared.merged_with(later) == later
-    joined = shared.incremented(7, NOW + 5_000, mark(NOW + 1, 3), NOW + 1, True)
+    joined = shared.incremented(7, NOW + 5_000, version_at(NOW + 1, 3), NOW + 1, True)
     assert joined.value(NOW + 4_999) == 7
-    text = ScriptTableRecord().with_value(b"5", NOW + 9, mark(NOW, 1), NOW)
-    assert text.incremented(1, NOW + 5_000, mark(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6
+    text = ScriptTableRecord().with_value(b"5", NOW + 9, version_at(NOW, 1), NOW)
+    assert text.incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6

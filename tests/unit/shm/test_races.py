@@ -57,11 +57,11 @@ STORES = ("put", "add", "swap", "claim", "unlock")
 LOADS = ("equals", "copy", "unchanged")
 TIMING = PipeTiming(is_limit_per_interval=True)
 NOW = 1_000
-TRUNK, ALIKE = b"trunk", b"p373"  # these hash to the same slot
+TRUNK, COLLIDING = b"trunk", b"p373"  # these hash to the same slot
 OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20
 
 
-class Interrupted:
+class InterruptingArena:
     """An arena proxy that interrupts its user before the n-th access of a given kind."""
 
     def __init__(self, arena: Arena, kind: tuple[str, ...], moment: int) -> None:
@@ -83,9 +83,9 @@ def use(found: Any, arena: Any) -> None:
         found.slabs.arena = arena
 
 
-def interrupted(found: Any, kind: tuple[str, ...], moment: int) -> Interrupted:
-    """Install an `Interrupted` arena on the table in this process and return it."""
-    arena = Interrupted(found.arena, kind, moment)
+def interrupted(found: Any, kind: tuple[str, ...], moment: int) -> InterruptingArena:
+    """Install an `InterruptingArena` arena on the table in this process and return it."""
+    arena = InterruptingArena(found.arena, kind, moment)
     use(found, arena)
     return arena
 
@@ -93,8 +93,8 @@ def interrupted(found: Any, kind: tuple[str, ...], moment: int) -> Interrupted:
 class Other:
     """A second process that uses the same table."""
 
-    def __init__(self, found: Any) -> None:
-        self.found = found
+    def __init__(self, table: Any) -> None:
+        self.table = table
         self.pid = 0  # PID of the stopped process, or 0
 
     def begin(
@@ -103,7 +103,7 @@ class Other:
         """Run `action` until its n-th store; return False if it finished earlier."""
 
         def stopping() -> None:
-            interrupted(self.found, kind, store)
+            interrupted(self.table, kind, store)
             action()
 
         pid = spawn(stopping)
@@ -188,7 +188,7 @@ def test_reader_never_returns_another_record_from_a_reused_slot(found, other, lo
     assert load > 2
 
 
-class Overtaken(Interrupted):
+class AlwaysLosingArena(InterruptingArena):
     """An arena proxy whose user loses every race."""
 
     def is_unchanged(self, at: int, value: int) -> bool:
@@ -198,12 +198,12 @@ class Overtaken(Interrupted):
 def test_reader_that_always_loses_the_race_falls_back_to_the_lock(found):
     put(found, b"alice", OLD)
     expected = found.read_with_commit_stamp(b"alice"), scan(found)
-    use(found, Overtaken(found.arena, (), 0))
+    use(found, AlwaysLosingArena(found.arena, (), 0))
     assert (found.read_with_commit_stamp(b"alice"), scan(found)) == expected
     assert found.read_with_commit_stamp(b"bob") == (None, 0)
 
 
-class Crowded(Interrupted):
+class AlwaysBusyArena(InterruptingArena):
     """An arena proxy whose try_lock always fails, so that its user has to wait."""
 
     def try_lock(self, at: int) -> int:
@@ -218,7 +218,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
         put(table, b"%d" % number, None)
     size_class = table.slabs.page_size_class(0)
     assert run(lambda: [table.slabs.lock_free_list(size_class, index) for index in range(4)]) == 0
-    use(table, Crowded(arena, (), 0))
+    use(table, AlwaysBusyArena(arena, (), 0))
     assert fill(table, payload) == stored
     for _ in range(4):  # uses the last slot of each list; none can be freed
         put(table, b"0", payload)
@@ -280,11 +280,11 @@ def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
     assert store > 10
 
 
-Act = Callable[[Any], Any]
+Action = Callable[[Any], Any]
 
 
 def interleavings(
-    make: Callable[[], Any], first: Act, second: Act, least: int = 2
+    make: Callable[[], Any], first: Action, second: Action, least: int = 2
 ) -> Iterator[Any]:
     """Yield a fresh table and both results for every interleaving of two actions.
 
@@ -355,22 +355,22 @@ def members(*keys: bytes) -> ProfileTable:
 def give_away(table: ProfileTable, to: int = 3) -> None:
     table.remove_member(TRUNK, b"0" * 16, NOW)
     for number in range(to):
-        table.join(ALIKE, bytes([number]) * 16, 7, 0, NOW)
+        table.join(COLLIDING, bytes([number]) * 16, 7, 0, NOW)
 
 
 def size(table: ProfileTable) -> int:
     return table.member_count(TRUNK, NOW)
 
 
-def join(who: bytes) -> Act:
+def join(who: bytes) -> Action:
     return lambda table: table.join(TRUNK, who * 16, 7, 2, NOW)
 
 
-def sign(twin: int) -> Act:
+def sign(twin: int) -> Action:
     return lambda table: table.record_use(7, 5_000, 1, twin, 5)
 
 
-def begin(row: int) -> Act:
+def begin(row: int) -> Action:
     return lambda words: PeriodicTaskCoordinator(words, row).try_begin_run(
         b"sweep", 1_000, 5_000, lambda row: True
     )
@@ -424,9 +424,9 @@ def test_concurrent_claims_give_a_gateway_one_row_and_add_up_failures():
 
 def test_freshly_claimed_gateway_row_is_not_reassigned():
     def make() -> GatewayTable:
-        return done(GatewayTable.create(None, 2), claim(b"old", 1), claim(b"older", 1))
+        return apply_all(GatewayTable.create(None, 2), claim(b"old", 1), claim(b"older", 1))
 
-    def claim(name: bytes, now_s: int = 9) -> Act:
+    def claim(name: bytes, now_s: int = 9) -> Action:
         return lambda table: table.find_or_allocate_row(name, now_s)
 
     for table, *rows in interleavings(make, claim(b"north"), claim(b"south"), 10):
@@ -434,7 +434,7 @@ def test_freshly_claimed_gateway_row_is_not_reassigned():
 
 
 def test_names_entered_concurrently_get_one_word_each():
-    def enter(*names: bytes) -> Act:
+    def enter(*names: bytes) -> Action:
         return lambda words: {name: words.find_or_allocate(name) for name in names}
 
     for acts in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
@@ -442,23 +442,23 @@ def test_names_entered_concurrently_get_one_word_each():
             assert got == [{name: words.find_offset(name) for name in each} for each in got]
 
 
-def done(table: Any, *acts: Act) -> Any:
+def apply_all(table: Any, *acts: Action) -> Any:
     """Apply `acts` to the table and return it."""
     for act in acts:
         act(table)
     return table
 
 
-def texts(make: Callable[[], Any], write: Callable[[Any, bytes], object], read: Act) -> Any:
+def texts(make: Callable[[], Any], write: Callable[[Any, bytes], object], read: Action) -> Any:
     """Return a race that writes a text twice, reusing the first buffer, and checks reads."""
     return (
-        lambda: done(make(), lambda page: write(page, OLD)),
+        lambda: apply_all(make(), lambda page: write(page, OLD)),
         lambda page: [write(page, text) for text in (NEW, NEW[:-9])],
         lambda page: read(page) in (OLD, NEW, NEW[:-9]),
     )
 
 
-CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
+CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
     "a page": texts(SharedByteString.create, SharedByteString.write, SharedByteString.read),
     "rows": texts(
         lambda: SharedRowLists.create(None, 1, 1_000),
@@ -466,7 +466,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
         lambda page: (page.read_encoded_rows(0) or (0, OLD))[1],  # None while it is being changed
     ),
     "a connection begins in the place of another": (
-        lambda: done(
+        lambda: apply_all(
             *(FlowTable.create(0, 7), FlowTable.reset),
             *(
                 lambda it: it.add_connection(0, 0, 0, False, 0, b"before"),
@@ -477,7 +477,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
         FlowTable.list_open_flows,
     ),
     "a connection is for answers from now on": (
-        lambda: done(
+        lambda: apply_all(
             FlowTable.create(0, 7),
             FlowTable.reset,
             CHANGES["a connection begins in the place of another"][1],
@@ -554,7 +554,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
         sources = FloodSourceTable.create(
             None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9
         )
-        return done(sources, *(partial(hear, source=each) for each in others))
+        return apply_all(sources, *(partial(hear, source=each) for each in others))
 
     def hear(sources: FloodSourceTable, source: int = banned) -> int:
         return sources.count_datagram(source, NOW)
@@ -589,7 +589,7 @@ def test_event_evicted_while_being_read_is_complete_or_absent(look):
     ]
 
     def make() -> EventRing:
-        return done(
+        return apply_all(
             History.create(None, MIN_FILE_BYTES), *(partial(add, event) for event in events)
         ).ring
 
@@ -613,9 +613,9 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
     def make() -> LocationTable:
         path = tmp_path / "table"
         path.unlink(missing_ok=True)
-        return done(LocationTable.create(str(path), 64, seed=7), lambda it: put(it, b"alice", OLD))
+        return apply_all(LocationTable.create(str(path), 64, seed=7), lambda it: put(it, b"alice", OLD))
 
-    def replace(payload: bytes, *others: bytes) -> Act:
+    def replace(payload: bytes, *others: bytes) -> Action:
         def act(table: LocationTable) -> bool:
             for name in others:
                 put(table, name, payload)

@@ -221,7 +221,7 @@ def test_unknown_algorithm_is_parsed_as_zero():
     assert read(without(b"response") + b', response=""').response == b""
 
 
-REFUSED = {
+REJECTED = {
     "nothing": b"Digest",
     "nothing but space": b"Digest  ",
     "no username": without(b"username"),
@@ -266,10 +266,10 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("case", REFUSED)
+@pytest.mark.parametrize("case", REJECTED)
 def test_ambiguous_or_malformed_credentials_are_rejected(case):
     with pytest.raises(BadMessage) as caught:
-        parse_credentials(REFUSED[case])
+        parse_credentials(REJECTED[case])
     assert caught.value.status == 400
 
 

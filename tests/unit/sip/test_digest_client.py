@@ -23,7 +23,7 @@ IN_MD5 = b"8ca523f5e9506fed4657c9700eebdbec"
 IN_SHA_256 = b"753927fa0e85d155564e2e272a28d1802ca10daf4496794697cf8db5856cb6c1"
 
 
-def asking(*challenges: str, status: int = 401) -> Message:
+def challenge_response(*challenges: str, status: int = 401) -> Message:
     name = "WWW-Authenticate" if status == 401 else "Proxy-Authenticate"
     lines = [
         f"SIP/2.0 {status} Who are you",
@@ -46,16 +46,16 @@ def authorization_params(login: DigestClient, body: bytes = b"") -> list[dict[by
     return [parse_challenge(line.partition(b": ")[2]) for line in lines]
 
 
-def answer(*challenges: str, password: bytes = b"Circle of Life") -> dict[bytes, bytes]:
+def respond_to(*challenges: str, password: bytes = b"Circle of Life") -> dict[bytes, bytes]:
     credentials = mufasa(password)
-    assert credentials.accept_challenge(asking(*challenges))
+    assert credentials.accept_challenge(challenge_response(*challenges))
     (found,) = authorization_params(credentials)
     return found
 
 
 @pytest.mark.parametrize(("algorithm", "response"), [("MD5", IN_MD5), ("SHA-256", IN_SHA_256)])
 def test_the_examples_of_rfc_7616(algorithm, response):
-    found = answer(HEAD + algorithm)
+    found = respond_to(HEAD + algorithm)
     assert found[b"response"] == response
     assert found[b"opaque"] == b"FQhe/qaU925kfnzjCev0ciny7QMkPqMAFRtzCUYo5tdS"
     assert (found[b"qop"], found[b"nc"], found[b"cnonce"]) == (b"auth", b"00000001", CNONCE)
@@ -68,7 +68,7 @@ def test_sess_algorithms_use_a_session_ha1(algorithm, name):
     def digest(*texts: bytes) -> bytes:
         return hashlib.new(name, b":".join(texts)).hexdigest().encode()
 
-    found = answer(HEAD + algorithm)
+    found = respond_to(HEAD + algorithm)
     nonce, realm = found[b"nonce"], b"http-auth@example.org"
     secret = digest(digest(b"Mufasa", realm, b"Circle of Life"), nonce, CNONCE)
     expected = digest(secret, nonce, b"00000001", CNONCE, b"auth", digest(*GET[:2]))
@@ -76,25 +76,25 @@ def test_sess_algorithms_use_a_session_ha1(algorithm, name):
 
 
 def test_strongest_known_algorithm_is_chosen():
-    assert answer(HEAD + "MD5", HEAD + "X-NEW", HEAD + "sha-256")[b"algorithm"] == b"SHA-256"
-    assert answer(HEAD + "SHA-256", HEAD + "SHA-512-256")[b"algorithm"] == b"SHA-512-256"
+    assert respond_to(HEAD + "MD5", HEAD + "X-NEW", HEAD + "sha-256")[b"algorithm"] == b"SHA-256"
+    assert respond_to(HEAD + "SHA-256", HEAD + "SHA-512-256")[b"algorithm"] == b"SHA-512-256"
     both = (f'Digest realm="{realm}", nonce="1"' for realm in ("first", "second"))
-    assert answer(*both)[b"realm"] == b"first"
+    assert respond_to(*both)[b"realm"] == b"first"
 
 
 def test_stored_ha1_replaces_the_password_only_for_its_algorithm():
     stored = b"0x3d78807defe7de2157e2b0b6573a855f"  # an MD5 HA1
     for written in (stored, b"0x" + stored[2:].upper()):
-        found = answer(HEAD + "SHA-256", HEAD + "MD5", password=written)
+        found = respond_to(HEAD + "SHA-256", HEAD + "MD5", password=written)
         assert (found[b"algorithm"], found[b"response"]) == (b"MD5", IN_MD5)
-    assert not mufasa(stored).accept_challenge(asking(HEAD + "SHA-256"))
-    assert not mufasa(b"0x" + stored[2:] * 2).accept_challenge(asking(HEAD + "MD5"))
+    assert not mufasa(stored).accept_challenge(challenge_response(HEAD + "SHA-256"))
+    assert not mufasa(b"0x" + stored[2:] * 2).accept_challenge(challenge_response(HEAD + "MD5"))
 
 
 def test_auth_int_covers_the_body():
     challenge = 'Digest realm="r", nonce="n", qop="auth-int"'
     credentials = mufasa()
-    assert credentials.accept_challenge(asking(challenge))
+    assert credentials.accept_challenge(challenge_response(challenge))
     (with_body,), (without,) = (
         authorization_params(credentials, b"v=0"),
         authorization_params(credentials),
@@ -106,46 +106,46 @@ def test_auth_int_covers_the_body():
 
 
 def test_challenge_without_qop_uses_the_rfc_2069_form():
-    found = answer('Digest realm="a \\"b\\"", nonce="n", opaque=""')
+    found = respond_to('Digest realm="a \\"b\\"", nonce="n", opaque=""')
     assert (found[b"realm"], found[b"opaque"]) == (b'a "b"', b"")
     assert {*found} == {*b"username realm nonce uri response algorithm opaque".split()}
     ha1, ha2 = md5('Mufasa:a "b":Circle of Life'), md5("GET:/dir/index.html")
     assert found[b"response"].decode() == md5(f"{ha1}:n:{ha2}")
-    assert answer('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
+    assert respond_to('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
 
 
 def test_quotes_and_backslashes_round_trip():
     credentials = DigestClient(b'dom\\"a"', b"secret")
-    assert credentials.accept_challenge(asking(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
+    assert credentials.accept_challenge(challenge_response(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
     (found,) = authorization_params(credentials)
     texts = [found[name] for name in (b"username", b"realm", b"nonce", b"opaque")]
     assert texts == [b'dom\\"a"', b"r\\", b'n"', b'\\"o']
 
 
 def test_keywords_are_case_insensitive_and_tab_is_whitespace():
-    assert answer('DIGEST\trealm="r", Nonce="n", QOP="auth-int, AUTH"')[b"qop"] == b"auth"
+    assert respond_to('DIGEST\trealm="r", Nonce="n", QOP="auth-int, AUTH"')[b"qop"] == b"auth"
 
 
 def test_unsupported_challenges_are_ignored():
     unknown = 'Digest realm="x", nonce="1", qop="auth-conf"'
     for value in ("Basic realm=x, nonce=1", 'Digest realm="x"', HEAD + "TOKEN", "Digest", unknown):
-        assert not mufasa().accept_challenge(asking(value))
+        assert not mufasa().accept_challenge(challenge_response(value))
 
 
 def test_second_challenge_is_a_rejection_unless_stale():
     credentials = mufasa()
-    assert credentials.accept_challenge(asking('Digest realm="r", nonce="1"'))
-    assert not credentials.accept_challenge(asking('Digest realm="r", nonce="2", stale=false'))
-    assert credentials.accept_challenge(asking('Digest realm="r", nonce="3", stale=TRUE'))
+    assert credentials.accept_challenge(challenge_response('Digest realm="r", nonce="1"'))
+    assert not credentials.accept_challenge(challenge_response('Digest realm="r", nonce="2", stale=false'))
+    assert credentials.accept_challenge(challenge_response('Digest realm="r", nonce="3", stale=TRUE'))
     assert [each[b"nonce"] for each in authorization_params(credentials)] == [b"3"]
 
 
 def test_each_challenging_realm_gets_its_credentials():
     credentials = mufasa()
-    assert credentials.accept_challenge(asking('Digest realm="proxy", nonce="1"', status=407))
-    assert credentials.accept_challenge(asking('Digest realm="server", nonce="2"'))
+    assert credentials.accept_challenge(challenge_response('Digest realm="proxy", nonce="1"', status=407))
+    assert credentials.accept_challenge(challenge_response('Digest realm="server", nonce="2"'))
     assert credentials.accept_challenge(
-        asking('Digest realm="another proxy", nonce="3"', status=407)
+        challenge_response('Digest realm="another proxy", nonce="3"', status=407)
     )
     names = [
         line.partition(b":")[0] for line in credentials.authorization_headers(*GET).splitlines()
@@ -155,7 +155,7 @@ def test_each_challenging_realm_gets_its_credentials():
 
 def test_repeated_stale_challenges_are_limited():
     credentials = mufasa()
-    old = asking('Digest realm="r", nonce="1", stale=true')
+    old = challenge_response('Digest realm="r", nonce="1", stale=true')
     assert [credentials.accept_challenge(old) for _ in range(MAX_CHALLENGES + 1)] == [
         True
     ] * MAX_CHALLENGES + [False]
@@ -163,12 +163,12 @@ def test_repeated_stale_challenges_are_limited():
 
 def test_nonce_count_increments_per_use():
     credentials = mufasa()
-    assert credentials.accept_challenge(asking(HEAD + "MD5"))
+    assert credentials.accept_challenge(challenge_response(HEAD + "MD5"))
     assert [authorization_params(credentials)[0][b"nc"] for _ in range(10)][::9] == [
         b"00000001",
         b"0000000a",
     ]
     assert credentials.accept_challenge(
-        asking('Digest realm="http-auth@example.org", nonce=2, qop=auth', status=407)
+        challenge_response('Digest realm="http-auth@example.org", nonce=2, qop=auth', status=407)
     )
     assert [each[b"nc"] for each in authorization_params(credentials)] == [b"0000000b", b"00000001"]

@@ -20,7 +20,7 @@ VIA_TO_CSEQ = (
 )
 
 
-def words(pieces: Sequence[bytes], most: int) -> Iterator[bytes]:
+def concatenations(pieces: Sequence[bytes], most: int) -> Iterator[bytes]:
     """Yield every concatenation of at most `most` of the pieces."""
     for count in range(most + 1):
         yield from map(b"".join, product(pieces, repeat=count))
@@ -99,7 +99,7 @@ RULES: dict[Callable[[bytes], Parts], tuple[list[bytes], int, str]] = {
 @pytest.mark.parametrize("read", RULES, ids=lambda read: read.__name__)
 def test_every_short_string_is_parsed_like_the_regex(read):
     pieces, most, rule = RULES[read]
-    for text in words(pieces, most):
+    for text in concatenations(pieces, most):
         matched = re.fullmatch(rule.encode(), text)
         expected = matched and tuple(part.strip(b' "') for part in matched.groups(b""))
         try:
@@ -109,7 +109,7 @@ def test_every_short_string_is_parsed_like_the_regex(read):
         assert found == expected, text
 
 
-REFUSED: dict[Callable[[bytes], object], list[bytes]] = {
+REJECTED: dict[Callable[[bytes], object], list[bytes]] = {
     parse_uri: [
         *(b"", b"sip", b"sip:", b":h", b"sip:a@", b"sip:a b@h", b"sip:a@b;x=@c"),
         *(b"sip:h:65536", b"sip:[::1", b"sip:[::1]x", b"sip:2001:db8::1", b"sip:<h>"),
@@ -146,9 +146,9 @@ REFUSED: dict[Callable[[bytes], object], list[bytes]] = {
 }
 
 
-@pytest.mark.parametrize("read", REFUSED, ids=lambda read: read.__name__)
+@pytest.mark.parametrize("read", REJECTED, ids=lambda read: read.__name__)
 def test_other_malformed_input_is_rejected(read):
-    for text in REFUSED[read]:
+    for text in REJECTED[read]:
         with pytest.raises(BadMessage):
             read(text)
 
@@ -156,7 +156,7 @@ def test_other_malformed_input_is_rejected(read):
 def test_every_short_header_value_is_split_correctly():
     """A comma separates values, except inside quotes or <>."""
     value = rb'(?:"[^"]*"|<[^>]*(?:>|$)|[^,"<])+'
-    for text in words([b"a", b",", b'"', b"<", b">", b" "], 5):
+    for text in concatenations([b"a", b",", b'"', b"<", b">", b" "], 5):
         if re.fullmatch(b"(?:%b|,)*" % value, text):
             parts = (part.strip() for part in re.findall(value, text))
             assert split_commas(text) == [part for part in parts if part]
@@ -166,7 +166,7 @@ def test_every_short_header_value_is_split_correctly():
 
 
 def test_escapes_in_every_short_user_part():
-    for text in words([b"%", b"4", b"g"], 5):
+    for text in concatenations([b"%", b"4", b"g"], 5):
         if re.fullmatch(b"(?:[4g]|%44)*", text):
             assert unescape_user(parse_uri(b"sip:%b@h" % text).user) == text.replace(b"%44", b"D")
         else:

@@ -200,31 +200,31 @@ def test_unambiguous_syntax_deviations_are_normalized(old, new):
 
 
 def test_a_tab_or_a_fold_is_white_space_around_a_value():
-    m = parse(ask(lines=b"Z:\t a\tb \t\r\nZ:\r\n\tc\r\nZ: \t\r\n"))
+    m = parse(build_request(lines=b"Z:\t a\tb \t\r\nZ:\r\n\tc\r\nZ: \t\r\n"))
     assert m.named(b"z") == [b"a\tb", b"c", b""]
     assert (
-        parse(ask().replace(b"branch=", b"branch= ")).sent_by_and_branch() == b"h;branch=z9hG4bK1"
+        parse(build_request().replace(b"branch=", b"branch= ")).sent_by_and_branch() == b"h;branch=z9hG4bK1"
     )
     assert parse(RESPONSE.replace(b"Ringing", b"It\trings")).reason == b"It\trings"
 
 
 def test_a_control_byte_is_escaped_only_within_quotes():
-    assert parse(ask(lines=b'X: "a" "\\\x07"\r\n')).named(b"x") == [b'"a" "\\\x07"']
+    assert parse(build_request(lines=b'X: "a" "\\\x07"\r\n')).named(b"x") == [b'"a" "\\\x07"']
     with pytest.raises(BadMessage, match="control"):
-        parse(ask(lines=b'X: "a" \\\x07\r\n'))
+        parse(build_request(lines=b'X: "a" \\\x07\r\n'))
 
 
 def test_uri_headers_are_stripped_only_from_sip_uris():
     for scheme in (b"sip", b"SIPS"):
-        assert parse(ask(scheme + b":h?a=b")).request_uri == scheme + b":h"
+        assert parse(build_request(scheme + b":h?a=b")).request_uri == scheme + b":h"
     for scheme in (b"xip", b"sxp", b"six"):
-        assert parse(ask(scheme + b":h?a=b")).request_uri == scheme + b":h?a=b"
+        assert parse(build_request(scheme + b":h?a=b")).request_uri == scheme + b":h?a=b"
 
 
 def test_body_is_content_length_bytes():
     assert parse(INVITE + b"trailing").body == SDP
-    assert parse(ask(lines=b"l: 60000\r\n") + bytes(60_001)).body == bytes(60_000)
-    assert parse(ask(lines=b"l : 3\r\n") + b"a\nb").body == b"a\nb"
+    assert parse(build_request(lines=b"l: 60000\r\n") + bytes(60_001)).body == bytes(60_000)
+    assert parse(build_request(lines=b"l : 3\r\n") + b"a\nb").body == b"a\nb"
     without = INVITE.replace(b"Content-Length: %d\r\n" % len(SDP), b"")
     assert parse(without).body == SDP
     assert parse(without).content_length == -1
@@ -329,7 +329,7 @@ def test_status_line_length_is_limited():
         parse(b"SIP/2.0 200 " + b"x" * (most + 1) + headers)
 
 
-def ask(
+def build_request(
     uri: bytes = b"sip:h",
     method: bytes = b"OPTIONS",
     tag: bytes = b"1",
@@ -345,28 +345,28 @@ def ask(
     )
 
 
-BOUNDS = {
-    "URI": (bounds.MAX_SIP_URI_BYTES, lambda n: ask(b"sip:" + b"h" * (n - 4)), 414),
-    "parameters": (bounds.MAX_HEADER_OR_URI_PARAMS, lambda n: ask(b"sip:h" + b";a" * n), 400),
-    "method": (64, lambda n: ask(method=b"M" * n), 400),
-    "tag": (bounds.MAX_FROM_TO_TAG_BYTES, lambda n: ask(tag=b"1" * n), 400),
-    "Call-ID": (bounds.MAX_CALL_ID_BYTES, lambda n: ask(call_id=b"1" * n), 400),
-    "name": (bounds.MAX_HEADER_NAME_BYTES, lambda n: ask(lines=b"X" * n + b": 1\r\n"), 400),
+SIZE_LIMITS = {
+    "URI": (bounds.MAX_SIP_URI_BYTES, lambda n: build_request(b"sip:" + b"h" * (n - 4)), 414),
+    "parameters": (bounds.MAX_HEADER_OR_URI_PARAMS, lambda n: build_request(b"sip:h" + b";a" * n), 400),
+    "method": (64, lambda n: build_request(method=b"M" * n), 400),
+    "tag": (bounds.MAX_FROM_TO_TAG_BYTES, lambda n: build_request(tag=b"1" * n), 400),
+    "Call-ID": (bounds.MAX_CALL_ID_BYTES, lambda n: build_request(call_id=b"1" * n), 400),
+    "name": (bounds.MAX_HEADER_NAME_BYTES, lambda n: build_request(lines=b"X" * n + b": 1\r\n"), 400),
     "line": (
         bounds.MAX_HEADER_LINE_BYTES,
-        lambda n: ask(lines=b"X:" + b"1" * (n - 4) + b"\r\n"),
+        lambda n: build_request(lines=b"X:" + b"1" * (n - 4) + b"\r\n"),
         400,
     ),
-    "lines": (bounds.MAX_HEADER_LINES, lambda n: ask(lines=b"X: 1\r\n" * (n - 5)), 400),
-    "hops": (bounds.MAX_VIA_HOPS, lambda n: ask(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)), 483),
-    "Max-Forwards": (bounds.MAX_FORWARDS, lambda n: ask(lines=b"Max-Forwards: %d\r\n" % n), 400),
-    "datagram": (bounds.MAX_DATAGRAM_BYTES, lambda n: ask() + b"x" * (n - len(ask())), 513),
+    "lines": (bounds.MAX_HEADER_LINES, lambda n: build_request(lines=b"X: 1\r\n" * (n - 5)), 400),
+    "hops": (bounds.MAX_VIA_HOPS, lambda n: build_request(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)), 483),
+    "Max-Forwards": (bounds.MAX_FORWARDS, lambda n: build_request(lines=b"Max-Forwards: %d\r\n" % n), 400),
+    "datagram": (bounds.MAX_DATAGRAM_BYTES, lambda n: build_request() + b"x" * (n - len(build_request())), 513),
 }
 
 
 @pytest.mark.parametrize(("params", "branch"), [(b"", b""), (b";branch=1", b"1")])
 def test_rfc_2543_branch_is_accepted(params, branch):
-    assert parse(ask().replace(b";branch=z9hG4bK1", params)).branch == branch
+    assert parse(build_request().replace(b";branch=z9hG4bK1", params)).branch == branch
 
 
 @pytest.mark.parametrize("name", [b"From", b"To"])
@@ -378,9 +378,9 @@ def test_from_and_to_need_one_address_and_a_tag_within_the_limit(name, value):
         parse(b"ACK sip:h SIP/2.0\r\n%b%b: %b\r\n\r\n" % (lines, name, value))
 
 
-@pytest.mark.parametrize("name", BOUNDS)
+@pytest.mark.parametrize("name", SIZE_LIMITS)
 def test_size_limits_are_exact(name):
-    most, message, status = BOUNDS[name]
+    most, message, status = SIZE_LIMITS[name]
     assert parse(message(most)).uri.host.startswith(b"h")
     with pytest.raises(BadMessage) as caught:
         assert parse(message(most + 1)).uri

@@ -24,7 +24,7 @@ from proxy.sip.patching import (
 from tests.support.sip.samples import INVITE, REGISTER, RESPONSE, SDP
 
 SOURCE = Address.parse(b"198.51.100.7", 40000)
-OURS = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
+OUR_VIA = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
 
 
 def test_response_with_record_route_timestamp_and_body():
@@ -125,10 +125,10 @@ def test_response_address(via, where):
 def test_forwarded_request_changes_only_what_it_must():
     request = parse(b"\r\n" + REGISTER)
     top = top_via_with_received(request, SOURCE)
-    sent = build_forwarded_request(request, b"sip:next", OURS, top, 69)
+    sent = build_forwarded_request(request, b"sip:next", OUR_VIA, top, 69)
     expected = (
         REGISTER.replace(
-            b"REGISTER sip:example.com SIP/2.0\r\n", b"REGISTER sip:next SIP/2.0\r\n" + OURS
+            b"REGISTER sip:example.com SIP/2.0\r\n", b"REGISTER sip:next SIP/2.0\r\n" + OUR_VIA
         )
         .replace(b";rport\r\n", b";rport=40000;received=198.51.100.7\r\n")
         .replace(b"Max-Forwards: 70", b"Max-Forwards: 69")
@@ -143,10 +143,10 @@ def test_forwarded_request_changes_only_what_it_must():
 def test_forwarded_request_sets_max_forwards(line, given, left):
     request = parse(REGISTER.replace(b"Max-Forwards: 70\r\n", line))
     sent = build_forwarded_request(
-        request, b"sip:x", OURS, b"SIP/2.0/UDP h", given, insert=b"A: b\r\n"
+        request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", given, insert=b"A: b\r\n"
     )
     assert parse(sent).max_forwards == left
-    assert sent.startswith(b"REGISTER sip:x SIP/2.0\r\n" + OURS + b"A: b\r\n")
+    assert sent.startswith(b"REGISTER sip:x SIP/2.0\r\n" + OUR_VIA + b"A: b\r\n")
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_forwarded_request_sets_max_forwards(line, given, left):
 )
 def test_forwarded_request_drops_routes(count, left):
     request = parse(INVITE)
-    sent = parse(build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, count))
+    sent = parse(build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69, count))
     assert sent.values(h.ROUTE) == [b"<sip:" + name + b".example.com;lr>" for name in left]
     assert sent.body == SDP
 
@@ -165,7 +165,7 @@ def test_forwarded_request_edits():
     contact, subject = request.first_header_index(h.CONTACT), request.first_header_index(h.SUBJECT)
     edits: tuple[tuple[int, bytes | None], ...] = ((subject, None), (contact, b"<sip:b2b>"))
     sent = parse(
-        build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, 0, b"", edits)
+        build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69, 0, b"", edits)
     )
     assert sent.header(h.CONTACT) == b"<sip:b2b>"
     assert not sent.has(h.SUBJECT)
@@ -176,7 +176,7 @@ def test_a_line_before_the_first_via_may_be_edited():
     request = parse(INVITE.replace(b"Via:", b"X-A: old\r\nVia:", 1))
     edits = ((0, b"new"),)
     sent = parse(
-        build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, 0, b"", edits)
+        build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69, 0, b"", edits)
     )
     assert (sent.named(b"X-A"), sent.values(h.VIA)[1]) == ([b"new"], b"SIP/2.0/UDP h")
 
@@ -191,22 +191,22 @@ def test_removed_header_takes_its_trailing_whitespace_along():
 def test_conflicting_or_out_of_range_edits_raise():
     request = parse(INVITE)
     with pytest.raises(ValueError, match="two edits"):
-        build_forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((0, None),))
+        build_forwarded_request(request, b"sip:x", OUR_VIA, b"v", 69, 0, b"", ((0, None),))
     for index in (-1, request.header_count):
         with pytest.raises(IndexError):
-            build_forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((index, None),))
+            build_forwarded_request(request, b"sip:x", OUR_VIA, b"v", 69, 0, b"", ((index, None),))
 
 
 def test_bytes_after_the_body_are_not_passed_on():
     request = parse(INVITE + b"INVITE sip:evil SIP/2.0\r\n")
-    assert build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69).endswith(SDP)
+    assert build_forwarded_request(request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 69).endswith(SDP)
 
 
 @pytest.mark.parametrize("too_many", [b"", b";", b" ; ;"])
 @pytest.mark.parametrize("between", [b"\r\nVia: ", b",", b" , "])
 def test_forwarded_response_loses_its_first_via(too_many, between):
     came = b"\r\n" + RESPONSE.replace(b"ours\r\nVia: ", b"ours" + too_many + between)
-    assert build_forwarded_response(parse(came)) == RESPONSE.replace(OURS, b"")
+    assert build_forwarded_response(parse(came)) == RESPONSE.replace(OUR_VIA, b"")
 
 
 def test_forwarded_response_edits():

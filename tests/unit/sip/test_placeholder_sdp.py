@@ -6,7 +6,7 @@ from proxy.sip.address import parse_address
 from proxy.sip.placeholder_sdp import build_placeholder_sdp
 from proxy.sip.sdp import parse_sdp
 
-HERE = parse_address(b"192.0.2.1", 5060)
+LOCAL_ADDRESS = parse_address(b"192.0.2.1", 5060)
 OFFER = (
     b"v=0\r\no=- 7 7 IN IP4 198.51.100.7\r\ns=-\r\nc=IN IP4 198.51.100.7\r\nt=0 0\r\n"
     b"m=audio 4000 RTP/SAVP 111 8\r\na=rtpmap:111 opus/48000/2\r\na=crypto:1 first\r\n"
@@ -25,7 +25,7 @@ OFFER = (
     ],
 )
 def test_audio_is_accepted_and_other_streams_are_rejected(direction, is_heard, answered):
-    text = build_placeholder_sdp(OFFER % direction, HERE, 3, is_heard)
+    text = build_placeholder_sdp(OFFER % direction, LOCAL_ADDRESS, 3, is_heard)
     assert text.startswith(b"v=0\r\no=- 1 3 IN IP4 192.0.2.1\r\n")
     audio, video = parse_sdp(text).streams
     assert (audio.port, audio.protocol, audio.codecs) == (9, "RTP/SAVP", ["OPUS", "PCMA"])
@@ -45,11 +45,11 @@ def test_offer_has_the_common_codecs():
 
 @pytest.mark.parametrize("line", [b"image 4 udptl t38", b"audio 0 RTP/AVP 0", b"audio 4 RTP/AVP"])
 def test_offer_without_usable_audio_gets_no_answer(line):
-    assert build_placeholder_sdp(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", HERE, 1, True) == b""
+    assert build_placeholder_sdp(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", LOCAL_ADDRESS, 1, True) == b""
 
 
 def test_disabled_stream_stays_disabled():
     offer = b"v=0\r\nm=audio 0 RTP/AVP 0\r\nm=audio 4 RTP/AVP 0\r\na=mid:2\r\n"
-    text = build_placeholder_sdp(offer, HERE, 1, True)
+    text = build_placeholder_sdp(offer, LOCAL_ADDRESS, 1, True)
     assert [stream.port for stream in parse_sdp(text).streams] == [0, 9]
     assert b"a=mid:2" in text

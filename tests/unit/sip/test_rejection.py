@@ -12,14 +12,14 @@ from tests.support.sip.samples import INVITE, REGISTER, RESPONSE
 SOURCE = Address.parse(b"198.51.100.7", 40000)
 
 
-def refused(data: bytes) -> bytes | None:
+def error_response_for(data: bytes) -> bytes | None:
     with pytest.raises(BadMessage) as caught:
         parse(data)
     return build_parse_error_response(data, caught.value, SOURCE)
 
 
 def test_400_names_the_error_and_goes_to_the_source():
-    answer = refused(b"\r\n" + REGISTER.replace(b"CSeq: 42 REGISTER", b"CSeq: 42 BYE"))
+    answer = error_response_for(b"\r\n" + REGISTER.replace(b"CSeq: 42 REGISTER", b"CSeq: 42 BYE"))
     assert answer is not None
     message = parse(answer)
     assert (message.status, message.call_id) == (400, b"7f3d9a2b1c4e5f60@192.0.2.10")
@@ -33,21 +33,21 @@ def test_400_names_the_error_and_goes_to_the_source():
 def test_spoofed_received_is_replaced(name):
     data = REGISTER.replace(b"CSeq: 42", b"CSeq: x")
     data = data.replace(b";rport", b";%b=6.6.6.6;ttl=1" % name)
-    answer = refused(data)
+    answer = error_response_for(data)
     assert answer is not None
     assert b"6.6.6.6" not in answer
     assert b";ttl=1;rport=40000;received=198.51.100.7\r\n" in answer
 
 
 def test_505_and_missing_headers():
-    answer = refused(REGISTER.replace(b"SIP/2.0\r\n", b"SIP/7.0 \r\n", 1))
+    answer = error_response_for(REGISTER.replace(b"SIP/2.0\r\n", b"SIP/7.0 \r\n", 1))
     assert answer is not None
     assert answer.startswith(b"SIP/2.0 505 Version Not Supported\r\nVia: ")
-    answer = refused(REGISTER.replace(b"Call-ID", b"X-Id"))
+    answer = error_response_for(REGISTER.replace(b"Call-ID", b"X-Id"))
     assert answer is not None
     assert b"\r\nCall-ID" not in answer
     for size, is_repeated in ((2_000, True), (3_000, False)):
-        answer = refused(REGISTER.replace(b"CSeq: 42", b"CSeq: " + b"x" * size))
+        answer = error_response_for(REGISTER.replace(b"CSeq: 42", b"CSeq: " + b"x" * size))
         assert answer is not None
         assert (b"\r\nCSeq" in answer) == is_repeated
 
@@ -61,24 +61,24 @@ def test_505_and_missing_headers():
 )
 def test_request_with_a_malformed_via_still_gets_a_response(old, new, status):
     assert old in REGISTER
-    answer = refused(REGISTER.replace(old, new))
+    answer = error_response_for(REGISTER.replace(old, new))
     assert answer is not None
     assert answer.startswith(b"SIP/2.0 " + status)
     assert new.partition(b",")[0].partition(b"\r")[0].rstrip(b";") in answer
 
 
 def test_no_response_to_bad_acks_responses_or_unusable_vias():
-    assert refused(INVITE.replace(b"INVITE", b"ACK").replace(b"CSeq: 1", b"CSeq: x")) is None
-    assert refused(RESPONSE.replace(b"CSeq: 1", b"CSeq: x")) is None
-    assert refused(REGISTER.replace(b"Via:", b"X:")) is None
-    assert refused(REGISTER.replace(b"SIP/2.0/UDP", b"SIP/2.0/\x16UD")) is None
-    assert refused(b"garbage") is None
+    assert error_response_for(INVITE.replace(b"INVITE", b"ACK").replace(b"CSeq: 1", b"CSeq: x")) is None
+    assert error_response_for(RESPONSE.replace(b"CSeq: 1", b"CSeq: x")) is None
+    assert error_response_for(REGISTER.replace(b"Via:", b"X:")) is None
+    assert error_response_for(REGISTER.replace(b"SIP/2.0/UDP", b"SIP/2.0/\x16UD")) is None
+    assert error_response_for(b"garbage") is None
     assert build_parse_error_response(REGISTER, BadMessage("x")) is not None
 
 
 def test_all_vias_are_copied_in_order_and_unfolded():
     data = INVITE.replace(b"CSeq: 1", b"CSeq: x").replace(b"UDP 192.0.2.9", b"UDP\r\n 192.0.2.9")
-    answer = refused(data)
+    answer = error_response_for(data)
     assert answer is not None
     made = answer.split(b"\r\n")
     assert [line for line in made if line.startswith(b"Via")][1] == (

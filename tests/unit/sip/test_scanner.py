@@ -28,7 +28,7 @@ from tests.support.sip.wire import wire
 VALUE = b"7f3d9a2b1c4e5f60@192.0.2.10"
 
 
-def found(data: bytes) -> bytes | None:
+def scanned_call_id(data: bytes) -> bytes | None:
     packed = find_call_id_offsets(data)
     return None if packed < 0 else data[packed >> 16 : packed & 0xFFFF]
 
@@ -39,24 +39,24 @@ def found(data: bytes) -> bytes | None:
 @pytest.mark.parametrize("before", [b"", b"\r\n ", b" \r\n\t"])
 def test_call_id_scan_matches_the_parser(name, before):
     data = REGISTER.replace(b"Call-ID: ", name + before)
-    assert found(data) == VALUE == parse(data).call_id
+    assert scanned_call_id(data) == VALUE == parse(data).call_id
 
 
 def test_call_id_scan_ignores_lookalikes():
     folded = b"Subject: x\r\n Call-ID: no"
     for line in (b"X-Call-ID: no", b"Call-IDs: no", b"Call-To: no", b"ii: no", folded):
         data = REGISTER.replace(b"Via:", line + b"\r\nVia:")
-        assert found(data) == VALUE
+        assert scanned_call_id(data) == VALUE
     body = INVITE.replace(b"Call-ID:", b"X-Id:").replace(b"v=0", b"Call-ID: no")
-    assert found(body) is None
-    assert found(b"a\ni: odd;and,whole more") == b"odd;and,whole"
+    assert scanned_call_id(body) is None
+    assert scanned_call_id(b"a\ni: odd;and,whole more") == b"odd;and,whole"
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\r\n", b"\n", b"i:", b"a\ni:", b"a\ni: ", b"\r\n\r\ni: x", b"a\n\ni: x"]
 )
 def test_call_id_scan_without_a_call_id(data):
-    assert found(data) is None
+    assert scanned_call_id(data) is None
     assert datagram_call_id_hash(data) == 0
 
 
@@ -64,7 +64,7 @@ def test_call_id_is_found_deep_in_a_large_datagram():
     # the second is larger than any datagram
     for size, call_id in ((65_000, b"far"), (66_000, None)):
         data = b"OPTIONS sip:a SIP/2.0\r\nX: " + b"y" * size + b"\r\nCall-ID: far\r\n\r\n"
-        assert found(data) == call_id
+        assert scanned_call_id(data) == call_id
         assert datagram_call_id_hash(data) == (hash_call_id(call_id) if call_id else 0)
 
 
@@ -140,7 +140,7 @@ def test_stateless_requests_are_recognized(start, alone):
 PRINTABLE = bytes(range(0x21, 0x7F))
 ALNUM = (string.ascii_letters + string.digits).encode()
 # Per header: a line with a placeholder for the byte under test, and the bytes allowed there.
-PLACES = {
+BYTE_POSITIONS = {
     "From": (b"From: <sip:%b@example.com>;tag=1", bytes(set(PRINTABLE) - set(b'<>"'))),
     "Call-ID": (b"Call-ID: %b", bytes(set(PRINTABLE) - set(b",;"))),
     "Via": (b"Via: SIP/2.0/UDP %b", ALNUM + b"-._"),
@@ -156,12 +156,12 @@ LINES = {
     "Subject": b"Subject: x",
 }
 # Bytes to skip: separators with their own meaning, and bytes whose validity depends on the next.
-MEANT = {"Via": b":,; \t[", "To": b";,", "Subject": b"\xc0\xc1\xe0\xf0"}
+SPECIAL_BYTES = {"Via": b":,; \t[", "To": b";,", "Subject": b"\xc0\xc1\xe0\xf0"}
 
 
 def accepts(name: str, text: bytes, rest: bytes) -> bool:
     lines = [line for other, line in LINES.items() if other != name]
-    lines.append(PLACES[name][0] % text)
+    lines.append(BYTE_POSITIONS[name][0] % text)
     try:
         parse(b"OPTIONS sip:a@b SIP/2.0\r\n" + b"\r\n".join(lines) + rest)
     except BadMessage:
@@ -169,18 +169,18 @@ def accepts(name: str, text: bytes, rest: bytes) -> bool:
     return True
 
 
-@pytest.mark.parametrize("name", PLACES)
+@pytest.mark.parametrize("name", BYTE_POSITIONS)
 def test_only_allowed_bytes_are_accepted(name):
-    may = PLACES[name][1]
+    may = BYTE_POSITIONS[name][1]
     for byte in range(256):
-        if byte in MEANT.get(name, b"") or (name == "Subject" and byte >= 0xC0):
+        if byte in SPECIAL_BYTES.get(name, b"") or (name == "Subject" and byte >= 0xC0):
             continue
         for at in (1, 19):
             text = b"a" * at + bytes((byte,)) + b"a" * (20 - at)
             assert accepts(name, text, b"\r\n\r\n") == (byte in may), (byte, at)
 
 
-@pytest.mark.parametrize("name", PLACES)
+@pytest.mark.parametrize("name", BYTE_POSITIONS)
 def test_invalid_byte_is_found_at_every_distance_from_the_end(name):
     for size in range(1, 36):
         for at in range(size):

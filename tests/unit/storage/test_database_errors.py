@@ -20,7 +20,7 @@ from workers.storage.database_errors import (
     database_error_text,
 )
 
-SLOW = "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT count(*) FROM x"
+SLOW_QUERY = "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT count(*) FROM x"
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_trigger_errors_are_classified_by_sqlstate(code, state, fault):
         ("INSERT INTO numbers VALUES (1), (1)", DatabaseErrorKind.STATEMENT),
         ("ATTACH '/nowhere/at/all' AS other", DatabaseErrorKind.UNAVAILABLE),
         ("PRAGMA query_only=1; DELETE FROM numbers", DatabaseErrorKind.UNKNOWN),
-        (SLOW, DatabaseErrorKind.TIMEOUT),
+        (SLOW_QUERY, DatabaseErrorKind.TIMEOUT),
     ],
 )
 def test_sqlite_errors_are_classified(statement, fault):

@@ -73,7 +73,7 @@ def users_in(server: Server) -> set[str]:
     return found
 
 
-def disturb(network: Network, server: Server) -> None:
+def inject_fault(network: Network, server: Server) -> None:
     kind = network.rng.randrange(8)
     if kind == 0:
         server.replicate()
@@ -90,7 +90,7 @@ def disturb(network: Network, server: Server) -> None:
 def test_confirmed_registrations_survive_random_failures(seed, through, make_network, server):
     network = make_network(seed, through)
     for _ in range(STEPS):
-        network.random_register() if network.rng.random() < 0.5 else disturb(network, server)
+        network.random_register() if network.rng.random() < 0.5 else inject_fault(network, server)
     network.settle()
     network.settle()
     for user, may_be in network.acceptable_states.items():

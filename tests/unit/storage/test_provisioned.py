@@ -39,7 +39,7 @@ from proxy.storage.row_messages import (
 ALICE = record_id_for_key("subscriber", ["alice", "example.com"])
 
 
-def known(*states: tuple[int, ProvisionedRecordState]) -> ProvisionedRecordIndex:
+def index_with(*states: tuple[int, ProvisionedRecordState]) -> ProvisionedRecordIndex:
     made = ProvisionedRecordIndex(DEFAULT_REPLICATED_TABLES)
     for number, state in states:
         made.set_record_state("subscriber", number, state)
@@ -54,10 +54,10 @@ def test_change_gets_a_higher_version_regardless_of_clocks():
 def test_nodes_pick_the_same_of_two_concurrent_changes():
     one, two = next_record_version(7, 1, 0), next_record_version(7, 257, 0)
     assert one != two
-    assert known((ALICE, ProvisionedRecordState(one, 5, 5))).needs_update(
+    assert index_with((ALICE, ProvisionedRecordState(one, 5, 5))).needs_update(
         "subscriber", ALICE, two, 6
     ) == (two > one)
-    assert known((ALICE, ProvisionedRecordState(two, 6, 6))).needs_update(
+    assert index_with((ALICE, ProvisionedRecordState(two, 6, 6))).needs_update(
         "subscriber", ALICE, one, 5
     ) == (one > two)
 
@@ -74,8 +74,8 @@ def test_any_change_beats_initial_rows_and_among_those_the_lowest_node_wins():
 
 
 def test_nodes_with_the_same_rows_have_equal_digests():
-    one = known((ALICE, ProvisionedRecordState(3, 7, 7)))
-    other = known((ALICE, ProvisionedRecordState(1, 5, 5)), (9, ProvisionedRecordState(2, 4, 4)))
+    one = index_with((ALICE, ProvisionedRecordState(3, 7, 7)))
+    other = index_with((ALICE, ProvisionedRecordState(1, 5, 5)), (9, ProvisionedRecordState(2, 4, 4)))
     assert one.root_hash != other.root_hash
     assert [*other.differing_buckets(one.bucket_checksums, 0)] == sorted({ALICE >> 51, 9 >> 51})
     # this database stores it differently
@@ -86,18 +86,18 @@ def test_nodes_with_the_same_rows_have_equal_digests():
 
 
 def test_buckets_differ_by_record_key_and_content():
-    one = known(
+    one = index_with(
         (1, ProvisionedRecordState(1, 5, 5)),
         (2, ProvisionedRecordState(1, 6, 6)),
         (MAX_BIGINT, ProvisionedRecordState(1, 7, 7)),
     )
-    other = known((1, ProvisionedRecordState(1, 5, 5)), (3, ProvisionedRecordState(1, 6, 6)))
+    other = index_with((1, ProvisionedRecordState(1, 5, 5)), (3, ProvisionedRecordState(1, 6, 6)))
     found = [[*one.differing_buckets(other.bucket_checksums, first)] for first in (0, 1)]
     assert found == [[0, SYNC_BUCKET_COUNT - 1], [SYNC_BUCKET_COUNT - 1]]
 
 
 def test_database_normalization_is_not_a_change():
-    records = known(
+    records = index_with(
         (1, ProvisionedRecordState(1, 5, 6)),
         (2, ProvisionedRecordState(1, 5, 6)),
         (3, ProvisionedRecordState(1, 5, 6)),
@@ -113,11 +113,11 @@ def test_row_checksums_add_up_within_column_range_even_if_equal():
 
 
 def test_identical_record_is_not_requested_again():
-    assert not known((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update(
+    assert not index_with((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update(
         "subscriber", ALICE, 99, 7
     )
     later = [
-        known((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update("subscriber", ALICE, v, 6)
+        index_with((ALICE, ProvisionedRecordState(3, 7, 7))).needs_update("subscriber", ALICE, v, 6)
         for v in (3, 4)
     ]
     assert later == [False, True]
@@ -166,7 +166,7 @@ def test_each_number_is_in_one_bucket():
 
 
 def test_messages_round_trip():
-    sums = known((ALICE, ProvisionedRecordState(3, 7, 7))).bucket_checksums
+    sums = index_with((ALICE, ProvisionedRecordState(3, 7, 7))).bucket_checksums
     mark = table_names_hash(DEFAULT_REPLICATED_TABLES)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)

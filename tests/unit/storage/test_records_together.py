@@ -29,7 +29,7 @@ def node(server, tmp_path) -> Node:
     return made
 
 
-def keep(node: Node, key: bytes, *ages_s: int) -> None:
+def store_contacts(node: Node, key: bytes, *ages_s: int) -> None:
     """Store local contacts that were registered `ages_s` seconds ago."""
     bindings = [contact(b"%d" % age_s, age_s, 900) for age_s in ages_s]
     assert commit_bindings(node.table, key, node.table.read_with_commit_stamp(key)[1], bindings)
@@ -46,7 +46,7 @@ def counts(server: Server) -> list[int]:
 def test_batch_is_written_although_one_record_lost_a_race(node, server):
     put(server, contact(b"a", 9, 900)), put(server, contact(b"a", 9, 900), key=BOB), node.write()
     put(server, contact(b"a", 9, 900), key=CAROL)
-    keep(node, ALICE, 50), keep(node, BOB, 50), keep(node, CAROL, 50), node.mirror.flush()
+    store_contacts(node, ALICE, 50), store_contacts(node, BOB, 50), store_contacts(node, CAROL, 50), node.mirror.flush()
     assert counts(server) == [2, 2, 2]
 
 
@@ -56,7 +56,7 @@ def test_locked_records_lose_nothing_and_block_no_others(node, server):
     for key in keys:
         put(server, contact(b"theirs", 99, 900), key=key)
     for age_s in (50, 40):
-        keep(node, ALICE, age_s), keep(node, BOB, age_s)
+        store_contacts(node, ALICE, age_s), store_contacts(node, BOB, age_s)
         for stripe in stripes:
             table.lock_stripe(stripe)
         node.mirror.poll_remote_changes(), node.mirror.flush()
@@ -67,7 +67,7 @@ def test_locked_records_lose_nothing_and_block_no_others(node, server):
 
 
 def test_newer_expired_state_removes_a_contact(node, server):
-    keep(node, ALICE, 50), node.write()
+    store_contacts(node, ALICE, 50), node.write()
     put(server, contact(b"50", 9, -1)), node.write()
     assert node.table.count == 0
 
@@ -75,7 +75,7 @@ def test_newer_expired_state_removes_a_contact(node, server):
 def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, server, monkeypatch):
     monkeypatch.setattr("workers.storage.mirrored_table.RECORDS_PER_TABLE_SCAN_BATCH", 1)
     for number in range(9):
-        keep(node, b"u%d" % number, 50)
+        store_contacts(node, b"u%d" % number, 50)
     put(server, contact(b"a", 9, -1, TOMBSTONE_FLAG)), node.mirror.poll_remote_changes()
     assert node.mirror.reconcile_with_database() == 0
     node.mirror.flush()

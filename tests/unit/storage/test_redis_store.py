@@ -13,7 +13,7 @@ from workers.storage.documents import DOCUMENT_JSON_PREFIX, LocationDocument
 from workers.storage.record_store import ConditionalDocumentWrite
 from workers.storage.redis_store import ENTRIES_PER_REDIS_REQUEST, Store, open_redis_client
 
-FAR = 4_000_000_000
+FAR_EXPIRY = 4_000_000_000
 
 
 def document(number: int, ends_at: int = 0) -> LocationDocument:
@@ -29,7 +29,7 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
         redis_server.run_admin_command("INFO")["run_id"],
     )
     known = {
-        b"u%d" % n: document(n, FAR * (n == 1)) for n in range(ENTRIES_PER_REDIS_REQUEST + 200)
+        b"u%d" % n: document(n, FAR_EXPIRY * (n == 1)) for n in range(ENTRIES_PER_REDIS_REQUEST + 200)
     }
     assert (
         store.compare_and_set(

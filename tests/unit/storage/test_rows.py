@@ -491,7 +491,7 @@ def binding() -> Binding:
     return made
 
 
-def rest(made: Binding) -> int:
+def static_digest(made: Binding) -> int:
     return static_fields_digest(encode([made]))
 
 
@@ -502,22 +502,22 @@ def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
 
 
 def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
-    fresh = rest(binding())
+    fresh = static_digest(binding())
     assert fresh
     for name in ("version", "modified", "expires", "cseq"):
         changed = binding()
         setattr(changed, name, 77)
-        assert rest(changed) == fresh, name
+        assert static_digest(changed) == fresh, name
     seen = {fresh}
     numbers = {"methods": 1, "reg_id": 1, "q": 500, "flags": 2, "origin": 8}
     texts = ("contact", "call_id", "received", "path", "socket", "instance", "user_agent", "tag")
     for name, value in {**numbers, **dict.fromkeys(texts, b"other")}.items():
         changed = binding()
         setattr(changed, name, value)
-        seen.add(rest(changed))
+        seen.add(static_digest(changed))
     removed = binding()
     removed.flags |= TOMBSTONE_FLAG
-    seen.add(rest(removed))
+    seen.add(static_digest(removed))
     assert len(seen) == 2 + len(numbers) + len(texts)
     assert static_fields_digest(encode([binding(), binding()])) == 0, (
         "a record with two rows has no fast refresh"
@@ -527,7 +527,7 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
 
 def test_refresh_update_has_the_old_and_new_row_version(table):
     store(table, binding())
-    known = {AOR: KnownDatabaseRows((99, 5), rest(binding()))}
+    known = {AOR: KnownDatabaseRows((99, 5), static_digest(binding()))}
     assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, []), (
         "nothing has changed"
     )
@@ -535,7 +535,7 @@ def test_refresh_update_has_the_old_and_new_row_version(table):
     again.version, again.cseq, again.modified, again.expires = 6, 0xFFFF_FFFF, 200, 2_100
     store(table, again)
     row = (99, '{"_v":"0000000000000005', 2_100, 0x7FFF_FFFF, "200", '{"_v":"0000000000000006')
-    after = {AOR: KnownDatabaseRows((99, 6), rest(binding()))}
+    after = {AOR: KnownDatabaseRows((99, 6), static_digest(binding()))}
     assert plan_location_writes([AOR], table, known, NODE, str) == ([row], after, [])
 
 
@@ -547,7 +547,7 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
         made.cseq = 70_000
         store(table, made, key=b"%d@x" % number)
         known[b"%d@x" % number] = KnownDatabaseRows(
-            (number + 2, 5), rest(made), newest_tombstone_version=3
+            (number + 2, 5), static_digest(made), newest_tombstone_version=3
         )
     found = plan_location_writes(known, table, known, NODE, str)
     assert [row[3:5] for row in found.refresh_updates] == [(70_000, "200"), (70_000, "201")]
@@ -558,7 +558,7 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
 def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
     again = binding()
     again.version = 6
-    known = {AOR: KnownDatabaseRows((99, 5), rest(binding()))}
+    known = {AOR: KnownDatabaseRows((99, 5), static_digest(binding()))}
     if why == "unknown":
         known = {}
     elif why == "digest":
@@ -567,7 +567,7 @@ def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
         again.user_agent = b"Phone 2"
     elif why == "elsewhere":
         again.origin = NODE + 1
-        known = {AOR: KnownDatabaseRows((99, 5), rest(again))}
+        known = {AOR: KnownDatabaseRows((99, 5), static_digest(again))}
     payload = encode([again, binding()] if why == "second" else [again])
     if why == "removed":
         assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
@@ -582,7 +582,7 @@ def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
 ONE, TWO = contact_id(AOR, b"sip:1"), contact_id(AOR, b"sip:2")
 
 
-def bound(contact: bytes = b"sip:1", version: int = 5, expires: int = 2_000) -> Binding:
+def live_binding(contact: bytes = b"sip:1", version: int = 5, expires: int = 2_000) -> Binding:
     binding = Binding(contact, b"call", 3)
     binding.version, binding.expires = version, expires
     return binding
@@ -594,24 +594,24 @@ def removed(contact: bytes = b"sip:1", version: int = 5) -> Binding:
     return binding
 
 
-def differs(known: KnownDatabaseRows | None, *bindings: Binding) -> RowChanges | None:
+def changes_for(known: KnownDatabaseRows | None, *bindings: Binding) -> RowChanges | None:
     return compute_row_changes(AOR, known, list(bindings), str, by_call_id=False)
 
 
 def test_only_changed_bindings_are_written():
-    first = differs(None, bound(b"sip:1", 5), bound(b"sip:2", 9))
+    first = changes_for(None, live_binding(b"sip:1", 5), live_binding(b"sip:2", 9))
     assert first is not None
     assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
     assert first.known_rows_after_write == KnownDatabaseRows((ONE, 5, TWO, 9))
-    assert differs(first.known_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
-    second = differs(first.known_rows_after_write, bound(b"sip:1", 8), bound(b"sip:2", 9))
+    assert changes_for(first.known_rows_after_write, live_binding(b"sip:1", 5), live_binding(b"sip:2", 9)) is None
+    second = changes_for(first.known_rows_after_write, live_binding(b"sip:1", 8), live_binding(b"sip:2", 9))
     assert second is not None
     assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
         "written although another binding is newer"
     )
     assert second.rows_to_delete == {}
     assert (
-        differs(KnownDatabaseRows((TWO, 9, ONE, 5)), bound(b"sip:2", 9), bound(b"sip:1", 5)) is None
+        changes_for(KnownDatabaseRows((TWO, 9, ONE, 5)), live_binding(b"sip:2", 9), live_binding(b"sip:1", 5)) is None
     )
 
 
@@ -621,7 +621,7 @@ def test_only_changed_bindings_are_written():
 )
 def test_rows_for_opensips_without_use_domain(home, domain, name):
     row_changes = compute_row_changes(
-        AOR, None, [bound()], str, by_call_id=False, default_domain=home
+        AOR, None, [live_binding()], str, by_call_id=False, default_domain=home
     )
     assert row_changes is not None
     (row,) = row_changes.rows_to_write
@@ -632,55 +632,55 @@ def test_rows_for_opensips_without_use_domain(home, domain, name):
 
 
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
-    row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
+    row_changes = compute_row_changes(AOR, None, [live_binding()], str, by_call_id=True)
     assert row_changes is not None
     assert row_changes.known_rows_after_write == KnownDatabaseRows(
         (contact_id(AOR, b"sip:1", b"call"), 5)
     )
 
 
-KNOWN, TOLD = KnownDatabaseRows((ONE, 5, TWO, 9)), KnownDatabaseRows((), newest_tombstone_version=7)
-GONE, STAR = removed(b"sip:1", 7), removed(b"*", 20)
-FORMER = legacy_contact_id(AOR, b"sip:1")
-REMOVED_ROWS = {ONE: 7, FORMER: 7}
+KNOWN, KNOWN_TOMBSTONE = KnownDatabaseRows((ONE, 5, TWO, 9)), KnownDatabaseRows((), newest_tombstone_version=7)
+TOMBSTONE, WILDCARD_TOMBSTONE = removed(b"sip:1", 7), removed(b"*", 20)
+LEGACY_ID = legacy_contact_id(AOR, b"sip:1")
+REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
 
 
 @pytest.mark.parametrize(
     ("known", "bindings", "found"),
     [
-        (KNOWN, [bound(b"sip:2", 9)], ([], {ONE: 5}, [], KnownDatabaseRows((TWO, 9)))),  # expired
+        (KNOWN, [live_binding(b"sip:2", 9)], ([], {ONE: 5}, [], KnownDatabaseRows((TWO, 9)))),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
         (
             KNOWN,
-            [STAR],
-            ([], {ONE: 20, TWO: 20}, [STAR], KnownDatabaseRows((), newest_tombstone_version=20)),
+            [WILDCARD_TOMBSTONE],
+            ([], {ONE: 20, TWO: 20}, [WILDCARD_TOMBSTONE], KnownDatabaseRows((), newest_tombstone_version=20)),
         ),
-        (KnownDatabaseRows((ONE, 5)), [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
-        (None, [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),  # other nodes may have written the row
-        (TOLD, [GONE], None),  # the removal is already recorded
+        (KnownDatabaseRows((ONE, 5)), [TOMBSTONE], ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE)),
+        (None, [TOMBSTONE], ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE)),  # other nodes may have written the row
+        (KNOWN_TOMBSTONE, [TOMBSTONE], None),  # the removal is already recorded
         # a flow tombstone has no contact
-        (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], TOLD)),
+        (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], KNOWN_TOMBSTONE)),
         (
             KnownDatabaseRows((), newest_tombstone_version=3),
-            [removed(b"sip:2", 3), GONE],
-            ([], REMOVED_ROWS, [GONE], TOLD),
+            [removed(b"sip:2", 3), TOMBSTONE],
+            ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
         ),
-        (KnownDatabaseRows((TWO, 9), newest_tombstone_version=7), [GONE], ([], {TWO: 9}, [], TOLD)),
+        (KnownDatabaseRows((TWO, 9), newest_tombstone_version=7), [TOMBSTONE], ([], {TWO: 9}, [], KNOWN_TOMBSTONE)),
         # Another flow of the phone still uses this contact.
         (
             KnownDatabaseRows((ONE, 5)),
-            [bound(), GONE],
-            ([], {FORMER: 7}, [GONE], KnownDatabaseRows((ONE, 5), 0, 7)),
+            [live_binding(), TOMBSTONE],
+            ([], {LEGACY_ID: 7}, [TOMBSTONE], KnownDatabaseRows((ONE, 5), 0, 7)),
         ),
     ],
 )
 def test_removed_binding_is_deleted_unless_refreshed_later(known, bindings, found):
-    assert differs(known, *bindings) == found
+    assert changes_for(known, *bindings) == found
 
 
 def test_rows_with_foreign_ids_are_kept_until_they_change():
-    assert differs(KnownDatabaseRows((77, 5)), bound()) is None
-    changed = differs(KnownDatabaseRows((77, 5)), bound(version=6))
+    assert changes_for(KnownDatabaseRows((77, 5)), live_binding()) is None
+    changed = changes_for(KnownDatabaseRows((77, 5)), live_binding(version=6))
     assert changed is not None
     assert (changed.rows_to_delete, changed.known_rows_after_write) == (
         {77: 5},
@@ -689,7 +689,7 @@ def test_rows_with_foreign_ids_are_kept_until_they_change():
 
 
 def test_row_with_a_future_version_is_replaced():
-    row_changes = differs(KnownDatabaseRows((ONE, 99)), bound(version=6))
+    row_changes = changes_for(KnownDatabaseRows((ONE, 99)), live_binding(version=6))
     assert row_changes is not None
     assert (len(row_changes.rows_to_write), row_changes.rows_to_delete) == (1, {ONE: 99})
 
@@ -705,7 +705,7 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
         DIGEST_AFTER_UNCERTAIN_COMMIT,
         2,
     )
-    again = differs(make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), bound(b"sip:2", 9))
+    again = changes_for(make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), live_binding(b"sip:2", 9))
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
     assert union_of_known_rows(None, None) == KnownDatabaseRows((), DIGEST_AFTER_UNCERTAIN_COMMIT)
@@ -714,18 +714,18 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
 # The table's bindings, the rows read, and the merged result (None if unchanged).
 # fmt: off
 MERGED = [
-    ([bound(version=6)], [bound(version=5)], None),  # the later version wins on either side
-    ([bound(version=5)], [bound(version=6)], [bound(version=6)]),
-    ([], [bound()], [bound()]),
-    ([bound()], [bound(b"sip:2")], [bound(), bound(b"sip:2")]),
-    ([], [bound(expires=999)], None),  # expired
-    ([bound(expires=5_000)], [bound(version=6, expires=999)], [bound(version=6, expires=999)]),
-    ([removed(version=5)], [bound(version=5)], None),  # a removed binding is not resurrected
+    ([live_binding(version=6)], [live_binding(version=5)], None),  # the later version wins on either side
+    ([live_binding(version=5)], [live_binding(version=6)], [live_binding(version=6)]),
+    ([], [live_binding()], [live_binding()]),
+    ([live_binding()], [live_binding(b"sip:2")], [live_binding(), live_binding(b"sip:2")]),
+    ([], [live_binding(expires=999)], None),  # expired
+    ([live_binding(expires=5_000)], [live_binding(version=6, expires=999)], [live_binding(version=6, expires=999)]),
+    ([removed(version=5)], [live_binding(version=5)], None),  # a removed binding is not resurrected
     # unless it was registered later
-    ([removed(version=4)], [bound(version=5)], [bound(version=5)]),
-    ([removed(version=9)], [bound(b"sip:2")], [removed(version=9), bound(b"sip:2")]),
-    ([removed(b"*", 5)], [bound(version=5), bound(b"sip:2", 4)], None),
-    ([removed(b"*", 5)], [bound(), bound(b"sip:2", 6)], [removed(b"*", 5), bound(b"sip:2", 6)]),
+    ([removed(version=4)], [live_binding(version=5)], [live_binding(version=5)]),
+    ([removed(version=9)], [live_binding(b"sip:2")], [removed(version=9), live_binding(b"sip:2")]),
+    ([removed(b"*", 5)], [live_binding(version=5), live_binding(b"sip:2", 4)], None),
+    ([removed(b"*", 5)], [live_binding(), live_binding(b"sip:2", 6)], [removed(b"*", 5), live_binding(b"sip:2", 6)]),
 ]
 # fmt: on
 

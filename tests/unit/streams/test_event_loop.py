@@ -515,7 +515,7 @@ RINGING, CANCEL = (
     REQUEST.replace(b"OPTIONS", b"CANCEL"),
 )
 # Messages sent and received by the phone in turn, and the seconds until it is disconnected.
-SILENT: dict[str, tuple[tuple[bytes, ...], int]] = {
+IDLE_CASES: dict[str, tuple[tuple[bytes, ...], int]] = {
     "nothing": ((), 40),
     "a request": ((REQUEST, RESPONSE), 120),
     "a registration": ((REQUEST, RESPONSE), 600),
@@ -581,7 +581,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
     phones, left, closed = {}, {}, {}
     monkeypatch.setattr(time, "monotonic", lambda: began)
     with harness() as server, ExitStack() as stack:
-        for name, (said, _) in SILENT.items():
+        for name, (said, _) in IDLE_CASES.items():
             phones[name] = stack.enter_context(server.connect())
             left[name] = connection = [*server.loop.connections.values()][-1]
             for turn, message in enumerate(said):
@@ -602,7 +602,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
             server.run_iterations(1)
             closed |= {name: later for name in left if left[name].state == STATE_CLOSED}
             left = {name: each for name, each in left.items() if name not in closed}
-    assert closed == {name: seconds for name, (_, seconds) in SILENT.items()}
+    assert closed == {name: seconds for name, (_, seconds) in IDLE_CASES.items()}
 
 
 def test_operator_close_does_not_affect_the_next_connection_in_the_slot() -> None:

@@ -32,7 +32,7 @@ def framed(*pieces: bytes) -> list[bytes]:
     return found
 
 
-def sized(data: bytes) -> bytes | None:
+def as_streamed(data: bytes) -> bytes | None:
     """Return the message as sent on a stream, or None if its length is unreliable."""
     try:
         message = parse(data)
@@ -44,7 +44,7 @@ def sized(data: bytes) -> bytes | None:
     return data[start : data.index(b"\r\n\r\n", start) + 4 + message.content_length]
 
 
-STREAMED = [(case.name, whole) for case in CASES if (whole := sized(case.data)) is not None]
+STREAMED = [(case.name, whole) for case in CASES if (whole := as_streamed(case.data)) is not None]
 
 
 def test_corpus_has_enough_streamable_messages():
@@ -185,7 +185,7 @@ def test_time_and_memory_are_linear():
     assert time.thread_time() - began < 5  # each byte copied again would take minutes
 
 
-def pair(data: bytes) -> tuple[bytes, int]:
+def branch_and_kind(data: bytes) -> tuple[bytes, int]:
     """Return branch and kind, asserting that `scan_headers` and `scan_branch_and_method` agree."""
     head = scan_headers(data)
     found = data[head.branch_start : head.branch_end], head.method_kind
@@ -201,7 +201,7 @@ def test_call_id_hash_matches_that_of_the_datagram(data):
     whole = bytes(bytearray(data))
     assert framer.extract_complete_message(whole, 0) is whole
     assert scan_headers(whole).call_id_hash == datagram_call_id_hash(data)
-    branch = pair(data)
+    branch = branch_and_kind(data)
     second = framer.extract_complete_message(data + data + data[:-9], len(data))
     assert second == data
     head = scan_headers(second)  # already scanned in the buffer
@@ -214,7 +214,7 @@ def test_call_id_hash_matches_that_of_the_datagram(data):
     assert scan_headers(second).call_id_hash == datagram_call_id_hash(data)
     message = parse(data)
     if message.branch:
-        assert pair(data)[0] == message.branch
+        assert branch_and_kind(data)[0] == message.branch
 
 
 @pytest.mark.parametrize(
@@ -235,11 +235,11 @@ def test_header_names_may_be_compact_or_have_space_before_the_colon(lines):
         == datagram_call_id_hash(MESSAGE[:22] + b"\r\nCall-ID: c1@x\r\n\r\n")
         != 0
     )
-    assert pair(data)[0] == b"z9hG4bKa"
+    assert branch_and_kind(data)[0] == b"z9hG4bKa"
     assert ensure_content_length(data) is data
     without = data.replace(lines[lines.rindex(b"|") + 1 :] + b"\r\n", b"") + b"hello world"
     assert ensure_content_length(without).endswith(b"\r\nContent-Length: 11\r\n\r\nhello world")
-    assert pair(data.replace(b"z9hG4bKa", b"").replace(b"ranch", b""))[0] == b""
+    assert branch_and_kind(data.replace(b"z9hG4bKa", b"").replace(b"ranch", b""))[0] == b""
 
 
 @pytest.mark.parametrize(
@@ -272,27 +272,27 @@ def test_request_is_paired_with_its_responses():
         b"SIP/2.0 200 OK\r\nv: SIP/2.0/TCP 192.0.2.9:40001;received=192.0.2.9; branch = z9hG4bKa"
     )
     answer += b"\r\nCSeq: 1 OPTIONS\r\n\r\n"
-    assert pair(request) == pair(answer) == (b"z9hG4bKa", 1)
+    assert branch_and_kind(request) == branch_and_kind(answer) == (b"z9hG4bKa", 1)
 
 
 def test_invite_cancel_and_ack_are_paired_separately():
     invite = MESSAGE.replace(b"OPTIONS", b"INVITE")
     cancel = MESSAGE.replace(b"OPTIONS", b"CANCEL")
     ack = MESSAGE.replace(b"OPTIONS", b"ACK")
-    assert len({pair(invite), pair(cancel), pair(ack)}) == 3
+    assert len({branch_and_kind(invite), branch_and_kind(cancel), branch_and_kind(ack)}) == 3
     for other in (b"APPEND", b"CHECK"):
-        assert pair(MESSAGE.replace(b"OPTIONS", other)) == pair(invite)
+        assert branch_and_kind(MESSAGE.replace(b"OPTIONS", other)) == branch_and_kind(invite)
     answer = b"SIP/2.0 200 OK" + cancel[cancel.index(b"\r\n") :]
     for name in (b"CSeq: ", b"cseq :", b"CSEQ:\r\n "):
-        assert pair(cancel) == pair(answer.replace(b"CSeq: ", name))
+        assert branch_and_kind(cancel) == branch_and_kind(answer.replace(b"CSeq: ", name))
     for before, message in ((invite, answer), (answer, ack)):
         kind = scan_headers(
             SipStreamFramer().extract_complete_message(before + message, len(before))
         ).method_kind
-        assert kind == pair(message)[1], "regardless of the preceding bytes"
+        assert kind == branch_and_kind(message)[1], "regardless of the preceding bytes"
     first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
-    assert pair(first) == pair(cancel), "header order does not matter"
+    assert branch_and_kind(first) == branch_and_kind(cancel), "header order does not matter"
     # the second Via's branch is not used
     for without in (b"", b", SIP/2.0/TCP 192.0.2.8;branch=z9hG4bKb"):
         data = HEAD + b"\r\n" + MESSAGE  # nor is that of a message in the body
-        assert pair(data.replace(b";branch=z9hG4bKa", without, 1))[0] == b""
+        assert branch_and_kind(data.replace(b";branch=z9hG4bKa", without, 1))[0] == b""

@@ -39,7 +39,7 @@ RESPONSE = b"SIP/2.0 200 OK\r\n" + HEADERS
 REQUEST = b"INVITE sip:a@b SIP/2.0\r\n" + HEADERS
 
 
-class Sending:
+class SenderSetup:
     """A `StreamSender` with one open connection from 192.0.2.9:40001."""
 
     def __init__(self, transport: int) -> None:
@@ -56,7 +56,7 @@ class Sending:
         )
         self.address = address_with_transport(phone, transport, flow)
 
-    def goes_to(self, data: bytes) -> Address | None:
+    def destination_of(self, data: bytes) -> Address | None:
         failed: list[OutboxEntry] = []
         self.sender.send_requests([(data, self.address, FIRST_STREAM_LISTENER_ID, None)], failed)
         self.sender.send_responses(failed)
@@ -71,20 +71,20 @@ def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
     """WebSocket clients cannot be connected to; others are reached at their Via port."""
     called = address_with_transport(parse_address(b"192.0.2.9", 5070), TCP)
     for transport, elsewhere in ((TCP, called), (WS, None)):
-        sending, found = Sending(transport), []
+        sending, found = SenderSetup(transport), []
         for end in (
             lambda _: None,
             sending.flows.mark_half_closed,
             sending.flows.mark_connection_closed,
         ):
             end(0)
-            found.append((sending.goes_to(REQUEST), sending.goes_to(RESPONSE)))
+            found.append((sending.destination_of(REQUEST), sending.destination_of(RESPONSE)))
         there = sending.address
         assert found == [(there, there), (None, there), (None, elsewhere)]
 
 
 def test_requests_are_queued_before_responses() -> None:
-    sending = Sending(TCP)
+    sending = SenderSetup(TCP)
     both = [(data, sending.address, FIRST_STREAM_LISTENER_ID, None) for data in (RESPONSE, REQUEST)]
     assert sending.sender.send_requests(both * 2, []) == []
     sending.sender.send_responses([])
@@ -94,7 +94,7 @@ def test_requests_are_queued_before_responses() -> None:
 
 
 def test_datagrams_are_returned_to_the_caller() -> None:
-    sending, phone = Sending(TCP), parse_address(b"192.0.2.9", 5060)
+    sending, phone = SenderSetup(TCP), parse_address(b"192.0.2.9", 5060)
     datagram = (REQUEST, phone, 0, None)
     assert sending.sender.send_requests([datagram, (REQUEST, sending.address, 0, None)], []) == [
         datagram
@@ -103,15 +103,15 @@ def test_datagrams_are_returned_to_the_caller() -> None:
 
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
-    sending = Sending(TCP)
+    sending = SenderSetup(TCP)
     sending.flows.set_process_state(STREAMS_PROCESS_STOPPED)
     sending.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
-    assert sending.goes_to(REQUEST) is None
+    assert sending.destination_of(REQUEST) is None
     sending.flows.set_process_state(STREAMS_PROCESS_ACCEPTING)
     sending.sender.flow_tables.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
         sending.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
-        assert sending.goes_to(REQUEST) == sending.address
+        assert sending.destination_of(REQUEST) == sending.address
     sending.sender.flow_tables.tables[1].reset()
     mailboxes = [sending.mailbox, Mailbox.open(1 << 16)]
     streams: Any = SimpleNamespace(flow_tables=sending.sender.flow_tables, mailboxes=mailboxes)
@@ -127,20 +127,20 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
 
 
 def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
-    sending, gone = Sending(TCP), FlowTable.create(1, 7)
+    sending, gone = SenderSetup(TCP), FlowTable.create(1, 7)
     sending.sender.flow_tables.tables.append(gone)
     flow = gone.add_connection(
         0, FIRST_STREAM_LISTENER_ID, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
     )
     sending.address = address_with_transport(sending.address, TCP, flow)
     gone.mark_connection_closed(0)
-    assert sending.goes_to(RESPONSE) == address_with_transport(
+    assert sending.destination_of(RESPONSE) == address_with_transport(
         parse_address(b"192.0.2.9", 5070), TCP
     )
 
 
 def test_full_ring_fails_the_send_and_a_sleeping_process_is_woken() -> None:
-    sending, failed = Sending(TCP), []
+    sending, failed = SenderSetup(TCP), []
     assert sending.mailbox.inbox.request_wakeup()
     large = REQUEST.ljust(20_000, b"x")
     entries = [(large, sending.address, FIRST_STREAM_LISTENER_ID, None)] * 9
@@ -160,7 +160,7 @@ def test_message_that_is_never_resent_waits_for_a_busy_ring(way: str, monkeypatc
         ring.arena.unlock(layout.HEADER_BYTES)
 
     monkeypatch.setattr("proxy.shm.inbox.LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
-    sending, workers, history, lost = Sending(TCP), Workers(), log([]), []
+    sending, workers, history, lost = SenderSetup(TCP), Workers(), log([]), []
     ring = sending.mailbox.inbox if way == "to a connection" else workers.inbox
     history.set_event_inbox(ring, lambda: lost.append(way))
     held, holds = os.pipe()

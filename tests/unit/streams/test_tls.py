@@ -25,7 +25,7 @@ from workers.streams.connection import ConnectionCallbacks, StreamConnection
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.tls import TlsLayer
 
-HERE = ("127.0.0.1", 0)
+ANY_LOCAL_PORT = ("127.0.0.1", 0)
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ def client(ciphers: str = "DEFAULT", newest: ssl.TLSVersion | None = None) -> ss
     return context
 
 
-def meanwhile(server: Harness, act: Callable[[], Any]) -> Any:
+def run_in_thread(server: Harness, act: Callable[[], Any]) -> Any:
     """Run `act` in a thread while stepping the server; return its result or OSError."""
     found: list[Any] = []
 
@@ -70,7 +70,7 @@ def meanwhile(server: Harness, act: Callable[[], Any]) -> Any:
 
 def call(server: Harness, context: ssl.SSLContext, name: str | None = None) -> Any:
     raw = server.connect()
-    return meanwhile(server, lambda: context.wrap_socket(raw, server_hostname=name))
+    return run_in_thread(server, lambda: context.wrap_socket(raw, server_hostname=name))
 
 
 def test_request_and_response_over_tls(settings: TlsSettings) -> None:
@@ -83,7 +83,7 @@ def test_request_and_response_over_tls(settings: TlsSettings) -> None:
         server.run_iterations()
         size, got = len(RESPONSE % (1, 1)) + 40_000, b""
         while len(got) < size:
-            got += meanwhile(server, lambda: phone.recv(65_536))
+            got += run_in_thread(server, lambda: phone.recv(65_536))
         assert got == RESPONSE % (1, 1) + bytes(40_000)
         assert server.flows.is_open(source.flow)
         with socket.socket(fileno=os.dup(phone.fileno())) as below:
@@ -163,7 +163,7 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
         assert refused.reason == "SSLV3_ALERT_HANDSHAKE_FAILURE", "a TLS client gets an alert"
 
 
-def greeted(
+def after_handshake(
     context: ssl.SSLContext | None, theirs: ssl.SSLContext | None = None
 ) -> tuple[TlsLayer, TlsLayer]:
     """Return a server and a client TLS layer that have completed the handshake."""
@@ -197,7 +197,7 @@ def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
     context.verify_mode = ssl.CERT_OPTIONAL
     context.post_handshake_auth = theirs.post_handshake_auth = True
     ours = StreamConnection(ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0)
-    trunk, ours.tls = greeted(context, theirs)
+    trunk, ours.tls = after_handshake(context, theirs)
     trunk.ssl_object.verify_client_post_handshake()
     assert ours.tls.decrypt(trunk.encrypt(b"who?")) == b"who?"
     assert ours.has_output()
@@ -208,7 +208,7 @@ def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
 def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> None:
     certificates = TlsContexts(settings)
     assert certificates.server is not None
-    server, phone = greeted(certificates.server)
+    server, phone = after_handshake(certificates.server)
     pieces = [bytes([n]) * length for n, length in enumerate((1, 300, 16_384, 16_385, 50_000))]
     for size in (7, 1_400, 16_384, 100_000):
         said = b"".join(map(phone.encrypt, pieces))
@@ -224,7 +224,7 @@ def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> 
 
 def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
     context = TlsContexts(settings).server
-    one, other = greeted(context), greeted(context)
+    one, other = after_handshake(context), after_handshake(context)
     half = one[1].encrypt(b"one")
     assert one[0].decrypt(half[:9]) == b""
     assert other[0].decrypt(other[1].encrypt(b"other")) == b"other"
@@ -241,7 +241,7 @@ def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
         TlsLayer(context, True).do_handshake(REQUEST % (1, 1))
     assert other[0].decrypt(other[1].encrypt(b"other")) == b"other"
     assert other[1].decrypt(other[0].encrypt(b"answer")) == b"answer"
-    leaving = greeted(context)
+    leaving = after_handshake(context)
     said = leaving[1].encrypt(b"bye") + leaving[1].close_notify()
     assert (leaving[0].decrypt(said + b"and more"), leaving[0].is_peer_closed) == (b"bye", True)
     assert other[0].decrypt(other[1].encrypt(b"still")) == b"still"
@@ -368,7 +368,7 @@ def test_trunk_is_identified_by_its_client_certificate_names(
                 assert source.name == name
                 server.send(from_ring(source), RESPONSE % (1, 1))
                 server.run_iterations()
-                assert meanwhile(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (1, 1)
+                assert run_in_thread(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (1, 1)
 
 
 def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
@@ -388,7 +388,7 @@ def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
             phone.recv(4096)
         assert not server.loop.connections
         with call(server, client()) as other:
-            meanwhile(server, other.unwrap).close()
+            run_in_thread(server, other.unwrap).close()
 
 
 def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
@@ -398,7 +398,7 @@ def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
     (context, *_) = TlsContexts(settings).server_contexts
     context.num_tickets = 1
     trunk = TlsLayer(context, True)
-    with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as there:
         to = address_with_transport(
             parse_address(b"127.0.0.1", there.getsockname()[1]), TLS, 0, b"trunk.test"
         )
@@ -420,7 +420,7 @@ def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
 def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
     settings: TlsSettings, name: bytes
 ) -> None:
-    with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as there:
         port = there.getsockname()[1]
         answer = (RESPONSE % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
         answer = answer.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
@@ -442,7 +442,7 @@ def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
 def test_close_during_our_handshake_returns_requests_at_once() -> None:
     """No server name is needed when servers are not verified."""
     settings = TlsSettings(verify_servers=False)
-    with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
+    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as there:
         to = address_with_transport(parse_address(b"127.0.0.1", there.getsockname()[1]), TLS)
         server.send(to, REQUEST % (1, 1))
         server.run_iterations(2)
@@ -452,7 +452,7 @@ def test_close_during_our_handshake_returns_requests_at_once() -> None:
         assert (server.loop.connections, server.workers.unsent) == ({}, [REQUEST % (1, 1)])
 
 
-def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
+def before_last_handshake_message(server: Harness, below: socket.socket) -> TlsLayer:
     """Return a client TLS layer that has yet to send its last handshake message."""
     below.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     phone, heard = TlsLayer(client(), False), b""
@@ -468,7 +468,7 @@ def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings
     proxies = ("127.0.0.0/8",)
     with harness(transport=TLS, tls=settings, proxies=proxies) as server, server.connect() as below:
         below.sendall(b"PROXY TCP4 127.0.0.9 127.0.0.1 40001 5061\r\n")
-        phone = all_but_greeted(server, below)
+        phone = before_last_handshake_message(server, below)
         below.sendall(phone.encrypt(RESPONSE % (1, 1)) + phone.close_notify())
         server.run_iterations(2)
         ((source, data),) = server.workers.messages
@@ -478,7 +478,7 @@ def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings
 
 def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, server.connect() as below:
-        phone = all_but_greeted(server, below)
+        phone = before_last_handshake_message(server, below)
         for piece in (phone.encrypt(REQUEST[:20]), phone.encrypt(REQUEST[20:30])[:9]):
             below.sendall(piece)
             server.run_iterations(2)

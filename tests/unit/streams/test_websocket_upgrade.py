@@ -33,7 +33,7 @@ class Browser:
         self.ws.receive_data(self.socket.recv(65_536))
         return list(self.ws.events())
 
-    def say(self, text: bytes) -> None:
+    def send(self, text: bytes) -> None:
         self.socket.sendall(self.ws.send(TextMessage(text.decode())))
         self.server.run_iterations()
 
@@ -44,14 +44,14 @@ def test_request_and_response_over_websocket() -> None:
         assert isinstance(browser.first, AcceptConnection)
         assert browser.first.subprotocol == "sip"
         without_length = (REQUEST % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
-        browser.say(without_length)
+        browser.send(without_length)
         source, data = server.workers.messages[0]
         assert data == without_length
         server.send(from_ring(source), RESPONSE % (1, 1))
         assert [event.data for event in browser.events()] == [(RESPONSE % (1, 1)).decode()]
         server.send(from_ring(source), (RESPONSE % (1, 1)).replace(b"OK", b"B\xf6b"))
         assert b"B\xf6b" in browser.events()[0].data, "invalid UTF-8 is sent as a binary frame"
-        browser.say(b"\r\n\r\n")
+        browser.send(b"\r\n\r\n")
         assert [event.data for event in browser.events()] == ["\r\n"]
         browser.socket.close()
 

@@ -34,7 +34,7 @@ class Node:
         watcher.instance, watcher.expires = subscription_id(call_id, b"t"), at + seconds
         assert self.subscriptions.save_subscription(AOR, watcher, at * 1_000)
 
-    def hear(self, other, now=NOW):
+    def replicate_from(self, other, now=NOW):
         for key, body in other.subscriptions.table.scan(0, 100)[0]:
             self.store.merge_peer_record(SUBSCRIPTIONS, key, body, ExpiryCutoffs(1, now, 5, 0))
 
@@ -53,19 +53,19 @@ def test_both_nodes_keep_watchers_of_both(nodes):
     one, two = nodes
     one.watch(b"a")
     two.watch(b"b")
-    one.hear(two)
-    two.hear(one)
+    one.replicate_from(two)
+    two.replicate_from(one)
     assert one.watchers() == two.watchers() == [b"a", b"b"]
 
 
 def test_ended_subscription_is_not_revived_by_replication(nodes):
     one, two = nodes
     one.watch(b"a")
-    two.hear(one)
+    two.replicate_from(one)
     two.subscriptions.terminate_silently(AOR, subscription_id(b"a", b"t"), (NOW + 1) * 1_000)
-    two.hear(one)
+    two.replicate_from(one)
     assert two.watchers(NOW + 1) == []
-    one.hear(two)
+    one.replicate_from(two)
     assert one.watchers(NOW + 1) == []
 
 

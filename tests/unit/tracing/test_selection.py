@@ -39,7 +39,7 @@ def selection(**filters: str) -> TraceSelector:
     return TraceSelector([Trace(3, "one", "udp:127.0.0.1:9060", 1, **filters)])
 
 
-LOGIN = (
+CREDENTIALS = (
     'Proxy-Authorization: Digest username="4930111", realm="example.com", nonce="n", uri="u", '
     'response="00000000000000000000000000000000"'
 )
@@ -49,9 +49,9 @@ LOGIN = (
     "line",
     [
         "P-Preferred-Identity: <sip:+4930111@example.com>",
-        LOGIN,
-        f"Proxy-Authorization: Basic abc\r\n{LOGIN}",
-        f"Proxy-Authorization: Digest malformed\r\n{LOGIN}",
+        CREDENTIALS,
+        f"Proxy-Authorization: Basic abc\r\n{CREDENTIALS}",
+        f"Proxy-Authorization: Digest malformed\r\n{CREDENTIALS}",
     ],
 )
 def test_anonymous_caller_is_traced_by_identity_headers(line):

@@ -22,20 +22,20 @@ class RecordingUser(TransactionUser):
     """A transaction user that records each event with its time."""
 
     def __init__(self) -> None:
-        self.notes: list[tuple[str, float]] = []
+        self.events: list[tuple[str, float]] = []
         self.releases = 0
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        self.notes.append((str(response.status), now))
+        self.events.append((str(response.status), now))
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
-        self.notes.append(("timeout", now))
+        self.events.append(("timeout", now))
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
-        self.notes.append(("transport", now))
+        self.events.append(("transport", now))
 
     def on_slow_response(self, client: Transaction, now: float) -> None:
-        self.notes.append(("lagging", now))
+        self.events.append(("lagging", now))
 
     def on_transaction_released(self, transaction: Transaction) -> None:
         self.releases += 1
@@ -52,7 +52,7 @@ class Bench:
         self.sent_at: list[float] = []
         self.sent: list[bytes] = []
 
-    def note_sent(self) -> None:
+    def record_sent(self) -> None:
         for datagram, *_ in self.layer.outbox:
             self.sent.append(datagram)
             self.sent_at.append(self.now)
@@ -60,7 +60,7 @@ class Bench:
 
     def advance_to(self, moment: float) -> list[float]:
         """Advance the clock to `moment` and return the times at which messages were sent."""
-        self.note_sent()
+        self.record_sent()
         self.sent_at.clear()
         while True:
             deadline = self.layer.timers.next_deadline()
@@ -68,7 +68,7 @@ class Bench:
                 break
             self.now = deadline
             self.layer.timers.fire_due(deadline)
-            self.note_sent()
+            self.record_sent()
         self.now = moment
         return self.sent_at
 
@@ -84,7 +84,7 @@ class Bench:
 
     def respond(self, status: int, method: str = "INVITE") -> bool:
         assert self.server is not None
-        return self.server.send_response(status, answer(status, method).data, self.now)
+        return self.server.send_response(status, response_message(status, method).data, self.now)
 
     def receive(self, message: Message) -> int:
         return self.layer.match_received_message(message, self.now)
@@ -105,64 +105,64 @@ def request(method: str = "INVITE", branch: str = "z9hG4bKa", host: str = "192.0
     )
 
 
-def answer(status: int, method: str = "INVITE") -> Message:
+def response_message(status: int, method: str = "INVITE") -> Message:
     return parse(build_response(request(method), status, b"Answer", b"b" if status > 100 else b""))
 
 
-def tallies(bench: Bench) -> dict[int, int]:
+def nonzero_counters(bench: Bench) -> dict[int, int]:
     """Return the non-zero counters of the layer."""
     return {column: n for column, n in enumerate(bench.layer.get_stats()) if n}
 
 
 rings = pytest.mark.parametrize("rings", [0, 2], ids=["at once", "after two 1xx"])
-A = [0.5, 1.5, 3.5, 7.5, 15.5, 31.5]  # after 0.5, 1, 2, 4, 8, 16
-E = [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]  # capped at T2
+TIMER_A_TIMES = [0.5, 1.5, 3.5, 7.5, 15.5, 31.5]  # after 0.5, 1, 2, 4, 8, 16
+TIMER_E_TIMES = [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]  # capped at T2
 
 
 def test_timer_a_doubles_without_bound_and_timer_b_ends_it():
     bench = Bench()
     bench.call()
-    assert bench.advance_to(100) == A
+    assert bench.advance_to(100) == TIMER_A_TIMES
     assert set(bench.sent) == {request().data}
-    assert bench.user.notes == [*(("lagging", now) for now in A), ("timeout", 32.0)]
+    assert bench.user.events == [*(("lagging", now) for now in TIMER_A_TIMES), ("timeout", 32.0)]
     assert bench.user.releases == 1
     assert bench.empty
     assert len(bench.layer.timers) == 0
-    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: 3, TransactionStat.CLIENT_TIMEOUTS: 1}
+    assert nonzero_counters(bench) == {7: 1, 8: 1, 9: 1, 10: 3, TransactionStat.CLIENT_TIMEOUTS: 1}
 
 
 def test_a_provisional_ends_timers_a_and_b():
     bench = Bench()
     client = bench.call()
     bench.advance_to(1)
-    bench.receive(answer(180))
+    bench.receive(response_message(180))
     assert bench.advance_to(500) == []
     assert client.state == TransactionState.PROCEEDING
-    assert bench.user.notes == [("lagging", 0.5), ("180", 1.0)]
+    assert bench.user.events == [("lagging", 0.5), ("180", 1.0)]
 
 
 @rings
 def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     bench = Bench()
     client = bench.call()
-    assert [bench.receive(answer(180)) for _ in range(rings)] == [
+    assert [bench.receive(response_message(180)) for _ in range(rings)] == [
         MatchResult.ABSORBED_BY_TRANSACTION
     ] * rings
-    bench.receive(answer(486))
+    bench.receive(response_message(486))
     assert client.state == TransactionState.COMPLETED
     assert bench.user.releases == 1
     for moment in (1, 20, 31.9):
         bench.advance_to(moment)
-        assert bench.receive(answer(486)) == MatchResult.ABSORBED_BY_TRANSACTION
+        assert bench.receive(response_message(486)) == MatchResult.ABSORBED_BY_TRANSACTION
     assert bench.advance_to(31.99) == []
     acks = [data for data in bench.sent if data.startswith(b"ACK ")]
     assert len(acks) == 4
     assert len(set(acks)) == 1
     assert b"\r\nTo: <sip:bob@example.com>;tag=b\r\n" in acks[0]
-    assert bench.user.notes == [*[("180", 0.0)] * rings, ("486", 0.0)]
+    assert bench.user.events == [*[("180", 0.0)] * rings, ("486", 0.0)]
     bench.advance_to(32)
     assert bench.empty
-    assert bench.receive(answer(486)) == MatchResult.STRAY_RESPONSE
+    assert bench.receive(response_message(486)) == MatchResult.STRAY_RESPONSE
 
 
 @rings
@@ -170,15 +170,15 @@ def test_timer_m_lets_every_2xx_through(rings):
     bench = Bench()
     client = bench.call()
     for _ in range(rings):
-        bench.receive(answer(180))
-    bench.user.notes.clear()
+        bench.receive(response_message(180))
+    bench.user.events.clear()
     for moment in (0, 3, 31.9):
         bench.advance_to(moment)
-        bench.receive(answer(200))
+        bench.receive(response_message(200))
     assert client.state == TransactionState.ACCEPTED
-    assert bench.user.notes == [("200", 0.0), ("200", 3.0), ("200", 31.9)]
+    assert bench.user.events == [("200", 0.0), ("200", 3.0), ("200", 31.9)]
     # a failure after a 2xx is dropped
-    assert bench.receive(answer(486)) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(response_message(486)) == MatchResult.ABSORBED_BY_TRANSACTION
     bench.advance_to(32)
     assert bench.empty
     assert bench.user.releases == 1
@@ -188,10 +188,10 @@ def test_timer_m_lets_every_2xx_through(rings):
 def test_timer_e_is_capped_at_t2_and_timer_f_ends_it():
     bench = Bench()
     bench.call("MESSAGE")
-    assert bench.advance_to(100) == E
-    assert bench.user.notes[-1] == ("timeout", 32.0)
-    assert bench.user.notes[0] == ("lagging", 3.5)  # RFC 4320 §4.1
-    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: len(E) - 3, TransactionStat.CLIENT_TIMEOUTS: 1}
+    assert bench.advance_to(100) == TIMER_E_TIMES
+    assert bench.user.events[-1] == ("timeout", 32.0)
+    assert bench.user.events[0] == ("lagging", 3.5)  # RFC 4320 §4.1
+    assert nonzero_counters(bench) == {7: 1, 8: 1, 9: 1, 10: len(TIMER_E_TIMES) - 3, TransactionStat.CLIENT_TIMEOUTS: 1}
     assert bench.empty
     assert len(bench.layer.timers) == 0
 
@@ -200,11 +200,11 @@ def test_timer_e_in_proceeding_is_t2():
     bench = Bench()
     bench.call("MESSAGE")
     bench.advance_to(1)
-    bench.receive(answer(100, "MESSAGE"))
+    bench.receive(response_message(100, "MESSAGE"))
     assert bench.advance_to(100) == [1.5, 5.5, 9.5, 13.5, 17.5, 21.5, 25.5, 29.5]
-    assert ("timeout", 32.0) in bench.user.notes
-    assert ("lagging", 5.5) in bench.user.notes
-    assert min(now for note, now in bench.user.notes if note == "lagging") >= 3.5
+    assert ("timeout", 32.0) in bench.user.events
+    assert ("lagging", 5.5) in bench.user.events
+    assert min(now for note, now in bench.user.events if note == "lagging") >= 3.5
 
 
 def test_every_timer_follows_its_setting():
@@ -216,7 +216,7 @@ def test_every_timer_follows_its_setting():
     bench.advance_to(16)
     assert bench.empty
     bench.call("MESSAGE")
-    bench.receive(answer(200, "MESSAGE"))
+    bench.receive(response_message(200, "MESSAGE"))
     bench.advance_to(17.75)
     assert not bench.empty
     bench.advance_to(18)
@@ -229,14 +229,14 @@ def test_timer_k_absorbs_late_responses(status, rings):
     bench = Bench()
     client = bench.call("MESSAGE")
     for _ in range(rings):
-        bench.receive(answer(100, "MESSAGE"))
-    bench.receive(answer(status, "MESSAGE"))
+        bench.receive(response_message(100, "MESSAGE"))
+    bench.receive(response_message(status, "MESSAGE"))
     assert client.state == TransactionState.COMPLETED
     bench.advance_to(4.9)
-    assert bench.receive(answer(status, "MESSAGE")) == MatchResult.RESPONSE_AFTER_FINAL
+    assert bench.receive(response_message(status, "MESSAGE")) == MatchResult.RESPONSE_AFTER_FINAL
     bench.advance_to(5)
     assert bench.empty
-    assert bench.user.notes == [*[("100", 0.0)] * rings, (str(status), 0.0)]
+    assert bench.user.events == [*[("100", 0.0)] * rings, (str(status), 0.0)]
     assert bench.sent == [request("MESSAGE").data], "no ACK is sent"
 
 
@@ -245,11 +245,11 @@ def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
     bench.serve()
     bench.respond(486)
     assert bench.user.releases == 1
-    assert bench.advance_to(100) == E
+    assert bench.advance_to(100) == TIMER_E_TIMES
     assert bench.empty
-    assert tallies(bench) == {
+    assert nonzero_counters(bench) == {
         TransactionStat.SENT_BY_STATUS_CLASS + 4: 1,
-        TransactionStat.RESPONSE_RESENT: len(E),
+        TransactionStat.RESPONSE_RESENT: len(TIMER_E_TIMES),
     }
     assert len(bench.layer.timers) == 0
 
@@ -266,7 +266,7 @@ def test_an_ack_ends_timer_g_and_timer_i_the_transaction():
     assert bench.receive(request()) == MatchResult.ABSORBED_BY_TRANSACTION
     bench.advance_to(6)
     assert bench.empty
-    assert tallies(bench) == {
+    assert nonzero_counters(bench) == {
         TransactionStat.SENT_BY_STATUS_CLASS + 4: 1,
         TransactionStat.RESPONSE_RESENT: 1,
     }
@@ -278,13 +278,13 @@ def test_retransmitted_invite_gets_the_last_response():
     bench = Bench()
     bench.serve()
     bench.receive(request())
-    bench.note_sent()
+    bench.record_sent()
     assert bench.sent == []  # no response has been sent yet
     for status in (100, 180, 486):
         bench.respond(status)
         bench.receive(request())
-        bench.note_sent()
-        assert bench.sent[-2:] == [answer(status).data] * 2
+        bench.record_sent()
+        assert bench.sent[-2:] == [response_message(status).data] * 2
 
 
 @pytest.mark.parametrize(
@@ -299,14 +299,14 @@ def test_retransmitted_invite_gets_the_last_response():
 def test_client_and_server_state_follow_the_response_class(status, state):
     bench = Bench()
     client, server = bench.call(), bench.serve()
-    bench.receive(answer(status)), bench.respond(status)
+    bench.receive(response_message(status)), bench.respond(status)
     assert (client.state, server.state) == (state, state)
 
 
 def test_completed_request_still_counts_for_its_call():
     bench, data = Bench(), request("BYE").data
     bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
-    bench.receive(answer(200, "BYE"))
+    bench.receive(response_message(200, "BYE"))
     assert bench.layer.call_id_hashes() == {4711}
 
 
@@ -316,16 +316,16 @@ def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
     bench.respond(200)
     assert server.state == TransactionState.ACCEPTED
     assert bench.user.releases == 1  # the call is not retained for 32 s
-    bench.note_sent()
+    bench.record_sent()
     bench.receive(request())
-    bench.note_sent()
+    bench.record_sent()
     assert len(bench.sent) == 1
     assert bench.respond(200)
     assert not bench.respond(486)
     assert not bench.respond(180)
     # RFC 6026: the ACK is end-to-end, whatever its branch.
     assert bench.receive(request("ACK")) == MatchResult.STRAY_ACK
-    assert (bench.advance_to(31.9), bench.sent) == ([], [answer(200).data] * 2)
+    assert (bench.advance_to(31.9), bench.sent) == ([], [response_message(200).data] * 2)
     assert not bench.empty
     bench.advance_to(32)
     assert bench.empty
@@ -347,10 +347,10 @@ def test_timer_j_resends_the_last_response(status, rings):
     for moment in (1, 31.9):
         bench.advance_to(moment)
         bench.receive(request("MESSAGE"))
-    bench.note_sent()
-    said = [answer(each, "MESSAGE").data for each in (100, status)]
+    bench.record_sent()
+    said = [response_message(each, "MESSAGE").data for each in (100, status)]
     assert bench.sent == said[:1] * 2 * rings + said[1:] * 3
-    assert tallies(bench) == {TransactionStat.SENT_BY_STATUS_CLASS + status // 100: 1}, (
+    assert nonzero_counters(bench) == {TransactionStat.SENT_BY_STATUS_CLASS + status // 100: 1}, (
         "no timer has retransmitted the response"
     )
     bench.advance_to(32)
@@ -366,7 +366,7 @@ def test_unfinished_transactions_and_their_calls_are_reported():
         {hash_call_id(b"c1")},
     )
     bench.respond(486)
-    bench.receive(answer(486))
+    bench.receive(response_message(486))
     assert (bench.layer.count_pending_transactions(), len(bench.layer.all_transactions())) == (0, 2)
 
 
@@ -378,12 +378,12 @@ def test_nothing_is_retransmitted_over_tcp(method):
     bench.layer.send_request(b"z9hG4bKa", method, datagram, callee, 0, bench.user, 0.0)
     bench.server = bench.layer.create_server_transaction(request(method), caller, 0, bench.user)
     bench.respond(486, method)
-    bench.note_sent()
+    bench.record_sent()
     assert len(bench.sent) == 2
     assert bench.advance_to(100) == []
     assert bench.empty
-    lags = [now for what, now in bench.user.notes if what == "lagging"]
-    assert lags == ([] if method == "INVITE" else E[2:]), (
+    lags = [now for what, now in bench.user.events if what == "lagging"]
+    assert lags == ([] if method == "INVITE" else TIMER_E_TIMES[2:]), (
         "RFC 4320: the transaction user must learn of the delay"
     )
 
@@ -396,7 +396,7 @@ def test_response_to_the_worker_itself_bypasses_the_socket():
     )
     bench.respond(180)
     bench.layer.send_stateless(b"200", CALLER, LOCAL_REQUEST_LISTENER_ID)
-    assert home == [answer(180).data, b"200"]
+    assert home == [response_message(180).data, b"200"]
     assert bench.layer.outbox == []
 
 
@@ -411,7 +411,7 @@ def test_a_terminated_transaction_does_nothing_more():
     client = bench.call()
     for _ in range(2):
         bench.layer.abandon_transaction(client)
-    bench.note_sent()
+    bench.record_sent()
     assert bench.advance_to(100) == []
     assert bench.empty
     assert bench.layer.capacity_slots_used == 0
@@ -425,7 +425,7 @@ def test_transaction_abandoned_when_lagging_sends_nothing_more():
     bench = Bench()
     bench.user = Leaving()
     bench.call()
-    assert (bench.advance_to(100), tallies(bench), bench.empty) == ([], {}, True)
+    assert (bench.advance_to(100), nonzero_counters(bench), bench.empty) == ([], {}, True)
 
 
 @pytest.mark.parametrize(
@@ -439,11 +439,11 @@ def test_a_transport_failure_is_reported_once(method, heard, told):
     bench = Bench()
     client = bench.call(method)
     if heard:
-        bench.receive(answer(heard, method))
+        bench.receive(response_message(heard, method))
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
-    assert bench.user.notes == [(each, 0.0) for each in told]
-    assert tallies(bench) == {}, "a transport error is not counted as a timeout"
+    assert bench.user.events == [(each, 0.0) for each in told]
+    assert nonzero_counters(bench) == {}, "a transport error is not counted as a timeout"
     assert bench.empty
     assert bench.advance_to(100) == []
 
@@ -455,7 +455,7 @@ def test_server_transport_error_is_reported_before_the_final_response(method, st
     if status:
         bench.respond(status, method)
     assert bench.layer.run_transition(server, TRANSPORT_ERROR, None, 0.0)
-    assert (bench.user.notes, len(bench.layer.server_transactions)) == ([("transport", 0.0)], left)
+    assert (bench.user.events, len(bench.layer.server_transactions)) == ([("transport", 0.0)], left)
 
 
 def test_transaction_still_terminates_if_its_user_raises():
@@ -467,7 +467,7 @@ def test_transaction_still_terminates_if_its_user_raises():
     bench.user = Raising()
     bench.call()
     with pytest.raises(ValueError, match="a mistake above"):
-        bench.receive(answer(200))
+        bench.receive(response_message(200))
     bench.advance_to(32)
     assert bench.empty
 
@@ -483,8 +483,8 @@ def test_matching_is_by_branch_sent_by_and_method():
     assert bench.layer.find_cancelled_invite(request("CANCEL")) is bench.server
     assert bench.layer.find_cancelled_invite(request("CANCEL", branch="z9hG4bKb")) is None
     bench.call()
-    assert bench.receive(answer(200, "CANCEL")) == MatchResult.STRAY_RESPONSE
-    assert bench.receive(answer(200)) == MatchResult.ABSORBED_BY_TRANSACTION
+    assert bench.receive(response_message(200, "CANCEL")) == MatchResult.STRAY_RESPONSE
+    assert bench.receive(response_message(200)) == MatchResult.ABSORBED_BY_TRANSACTION
 
 
 def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
@@ -530,7 +530,7 @@ def test_large_responses_take_more_of_the_capacity():
     server = bench.serve("MESSAGE")
     client = bench.call("MESSAGE")
     assert bench.layer.capacity_slots_used == 2
-    bench.receive(parse(answer(200, "MESSAGE").data.replace(b"Answer", b"A" * 7_000)))
+    bench.receive(parse(response_message(200, "MESSAGE").data.replace(b"Answer", b"A" * 7_000)))
     server.send_response(200, b"x" * 50_000, bench.now)
     assert (client.capacity_slots_used, server.capacity_slots_used) == (4, 25)
     bench.advance_to(100)
@@ -542,8 +542,8 @@ def test_unparsable_sent_invite_gets_no_ack_but_terminates():
     lines = b"".join(b"X-%d: 1\r\n" % number for number in range(200))
     datagram = request().data.replace(b"Content-Length", lines + b"Content-Length")
     bench.layer.send_request(b"z9hG4bKa", "INVITE", datagram, CALLEE, 0, bench.user, 0.0)
-    bench.receive(answer(486))
-    assert bench.user.notes == [("486", 0.0)]
+    bench.receive(response_message(486))
+    assert bench.user.events == [("486", 0.0)]
     bench.advance_to(32)
     assert bench.sent == [datagram]
     assert bench.empty
@@ -554,19 +554,19 @@ def test_server_transaction_is_counted_once_by_its_final_response():
     bench.serve()
     for status in (180, 603, 603):
         bench.respond(status)
-    assert tallies(bench) == {6: 1}
+    assert nonzero_counters(bench) == {6: 1}
     bench = Bench()
     bench.serve()
     assert bench.respond(200)
     assert bench.respond(200)  # the 2xx of another branch
-    assert tallies(bench) == {2: 1}
+    assert nonzero_counters(bench) == {2: 1}
 
 
 @pytest.mark.parametrize(("method", "status"), [("INVITE", 200), ("BYE", 200), ("INVITE", 180)])
 def test_request_is_freed_once_it_cannot_be_retransmitted(method, status):
     bench = Bench()
     client = bench.call(method)
-    bench.receive(answer(status, method))
+    bench.receive(response_message(status, method))
     if status < 200:
         bench.layer.abandon_transaction(client)
     assert client.datagram == b""

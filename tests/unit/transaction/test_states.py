@@ -143,17 +143,17 @@ def test_foreign_keys_are_hashed_over_all_their_bytes():
 # -- Timers fire on time, in order, and only once -------------------------------------------------
 
 
-class Bell(TimerOwner):
+class RecordingTarget(TimerOwner):
     """A timer target that records each firing with its timer ID and time."""
 
     def __init__(self) -> None:
-        self.rings: list[tuple[int, float]] = []
+        self.firings: list[tuple[int, float]] = []
 
     def on_timer(self, timer: int, now: float) -> None:
-        self.rings.append((timer, now))
+        self.firings.append((timer, now))
 
 
-class Snooze(Bell):
+class RestartingTarget(RecordingTarget):
     """A timer target that restarts its timer when it fires."""
 
     def __init__(self, timers: Timers, times: int) -> None:
@@ -175,19 +175,19 @@ def test_the_base_values_are_those_of_table_4():
 
 
 def test_a_timer_fires_once_at_its_deadline_and_not_before():
-    timers, bell = Timers(), Bell()
+    timers, bell = Timers(), RecordingTarget()
     timers.start(100.0, 0.5, bell, 7)
     assert timers.next_deadline() == 100.5
     assert timers.fire_due(100.4999) == 0
     assert timers.fire_due(100.5) == 1
     assert timers.fire_due(200.0) == 0
-    assert bell.rings == [(7, 100.5)]
+    assert bell.firings == [(7, 100.5)]
     assert timers.next_deadline() is None
 
 
 def test_a_timer_started_by_a_timer_waits_its_own_time():
     timers = Timers()
-    bell = Snooze(timers, 2)
+    bell = RestartingTarget(timers, 2)
     timers.start(0.0, 0.5, bell, 1)
     assert timers.fire_due(10.0) == 1  # a late iteration delays the timers that it starts
     assert timers.next_deadline() == 10.5
@@ -206,7 +206,7 @@ def test_a_timer_started_by_a_timer_waits_its_own_time():
     st.lists(st.floats(0, 200), max_size=10),
 )
 def test_every_started_timer_fires_by_its_deadline(starts, looks):
-    timers, bell = Timers(), Bell()
+    timers, bell = Timers(), RecordingTarget()
     starts.sort()
     for number, (now, duration) in enumerate(starts):
         timers.start(now, duration, bell, number)
@@ -214,13 +214,13 @@ def test_every_started_timer_fires_by_its_deadline(starts, looks):
     assert timers.next_deadline() == min(deadlines, default=None)
     for now in [*sorted(looks), 1000.0]:
         timers.fire_due(now)
-        fired = {number for number, _ in bell.rings}
+        fired = {number for number, _ in bell.firings}
         assert fired == {number for number, deadline in enumerate(deadlines) if deadline <= now}
-    assert len(bell.rings) == len(starts)
+    assert len(bell.firings) == len(starts)
     assert len(timers) == 0
 
 
-class Broken(Bell):
+class RaisingTarget(RecordingTarget):
     """A timer target that raises when it fires."""
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -229,7 +229,7 @@ class Broken(Bell):
 
 
 def test_failing_timer_does_not_affect_others_with_the_same_deadline():
-    timers, before, broken, after = Timers(), Bell(), Broken(), Bell()
+    timers, before, broken, after = Timers(), RecordingTarget(), RaisingTarget(), RecordingTarget()
     for bell in (before, broken, after):
         timers.start(0.0, 0.5, bell, 1)
     assert len(timers) == 3
@@ -238,11 +238,11 @@ def test_failing_timer_does_not_affect_others_with_the_same_deadline():
     assert len(timers) == 1
     assert timers.fire_due(1.0) == 1
     assert len(timers) == 0
-    assert [len(bell.rings) for bell in (before, broken, after)] == [1, 1, 1]
+    assert [len(bell.firings) for bell in (before, broken, after)] == [1, 1, 1]
 
 
 def test_timers_still_work_after_the_last_one_failed():
-    timers, broken, after = Timers(), Broken(), Bell()
+    timers, broken, after = Timers(), RaisingTarget(), RecordingTarget()
     timers.start(0.0, 0.5, broken, 1)
     with pytest.raises(RuntimeError):
         timers.fire_due(1.0)
@@ -250,11 +250,11 @@ def test_timers_still_work_after_the_last_one_failed():
     timers.start(1.0, 0.5, after, 3)
     assert timers.fire_due(1.0) == 1
     assert timers.fire_due(2.0) == 1
-    assert after.rings == [(2, 1.0), (3, 2.0)]
+    assert after.firings == [(2, 1.0), (3, 2.0)]
 
 
 def test_fired_timers_release_their_target():
-    timers, bell = Timers(), Bell()
+    timers, bell = Timers(), RecordingTarget()
     holders = sys.getrefcount(bell)
     for _ in range(3):
         timers.start(0.0, 0.5, bell, 1)
@@ -263,8 +263,8 @@ def test_fired_timers_release_their_target():
 
 
 def test_many_timers_with_one_deadline_all_fire():
-    timers, bell = Timers(), Bell()
+    timers, bell = Timers(), RecordingTarget()
     for number in range(1_000):
         timers.start(0.0, 1.0, bell, number)
     assert timers.fire_due(1.0) == 1_000
-    assert bell.rings == [(number, 1.0) for number in range(1_000)]
+    assert bell.firings == [(number, 1.0) for number in range(1_000)]

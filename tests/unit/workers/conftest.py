@@ -30,7 +30,7 @@ SO_TIMESTAMPNS = 35  # asm-generic/socket.h
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _times_of_arrival() -> Iterator[None]:
+def _wait_for_kernel_timestamps() -> Iterator[None]:
     """Wait until the kernel timestamps datagrams, which starts shortly after first requested."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)

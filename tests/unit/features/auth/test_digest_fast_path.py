@@ -16,12 +16,12 @@ from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 pytestmark = pytest.mark.compiled
 
 
-async def usual(request: Request) -> None:
+async def fast_policy(request: Request) -> None:
     if await request.authorize() is not None:
         request.save()
 
 
-async def general(request: Request) -> None:
+async def general_policy(request: Request) -> None:
     """Authorize with an explicit realm, which forces the general path."""
     if await request.authorize(realm=b"example.com") is not None:
         request.save()
@@ -32,15 +32,15 @@ class PathPair:
 
     def __init__(self, directory: Path, **rules: bytes) -> None:
         self.worlds = []
-        for name, policy in (("usual", usual), ("general", general)):
+        for name, policy in (("usual", fast_policy), ("general", general_policy)):
             (directory / name).mkdir()
             self.worlds.append(AuthWorld(directory / name, policy=policy, **rules))
         self.phone = Phone(self.worlds[0], b"alice", b"wonderland")
         text = self.phone.build_request(b"REGISTER")
         messages = [world.deliver(text, self.phone.source)[0].message for world in self.worlds]
-        self.offers = challenges(messages[0])
+        self.challenges = challenges(messages[0])
 
-    def same(self, headers: bytes, **options: bytes) -> int:
+    def compare_paths(self, headers: bytes, **options: bytes) -> int:
         """Send a REGISTER to both nodes, assert equal results and counters, and return the
         status.
         """
@@ -84,8 +84,8 @@ CHANGES = [  # edits to a correct Authorization header
 @pytest.mark.parametrize("offer", [0, 1])
 @pytest.mark.parametrize(("old", "new"), CHANGES)
 def test_each_header_variant_gets_same_response_on_both_paths(path_pair, offer, old, new):
-    line = path_pair.phone.authorization(path_pair.offers[offer])
-    statuses = [path_pair.same(line.replace(old, new, 1)) for _ in range(2)]
+    line = path_pair.phone.authorization(path_pair.challenges[offer])
+    statuses = [path_pair.compare_paths(line.replace(old, new, 1)) for _ in range(2)]
     if old == new:
         assert statuses == [200, 401], "the second request is a replay"
 
@@ -96,7 +96,7 @@ def test_fast_path_computes_correct_digest(path_pair, offer):
     verifier = path_pair.worlds[0].auth.verifier
     for nc in range(1, 9):
         before = verifier.secret_hash_count
-        assert path_pair.same(path_pair.phone.authorization(path_pair.offers[offer], nc=nc)) == 200
+        assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[offer], nc=nc)) == 200
         assert nc == 1 or verifier.secret_hash_count == before, "the password is cached by then"
 
 
@@ -104,18 +104,18 @@ def test_fast_path_computes_correct_digest(path_pair, offer):
 @given(at=st.integers(0, 400), byte=st.integers(1, 255), offer=st.integers(0, 1))
 def test_random_byte_change_gets_same_response_on_both_paths(tmp_path_factory, at, byte, offer):
     path_pair = PathPair(tmp_path_factory.mktemp("twins"))
-    line = bytearray(path_pair.phone.authorization(path_pair.offers[offer]))
+    line = bytearray(path_pair.phone.authorization(path_pair.challenges[offer]))
     at %= len(line) - 2
     if byte not in b"\r\n":
         line[at] = byte
-    path_pair.same(bytes(line))
+    path_pair.compare_paths(bytes(line))
 
 
 def test_other_aor_falls_back_to_general_path(path_pair):
-    line = path_pair.phone.authorization(path_pair.offers[1])
-    assert path_pair.same(line, to=b"sip:bob@example.com") == 403
-    assert path_pair.same(
-        path_pair.phone.authorization(path_pair.offers[1], nc=2), to=b"sip:%61lice@example.com"
+    line = path_pair.phone.authorization(path_pair.challenges[1])
+    assert path_pair.compare_paths(line, to=b"sip:bob@example.com") == 403
+    assert path_pair.compare_paths(
+        path_pair.phone.authorization(path_pair.challenges[1], nc=2), to=b"sip:%61lice@example.com"
     )
 
 
@@ -138,7 +138,7 @@ def test_other_aor_falls_back_to_general_path(path_pair):
     ],
 )
 def test_port_and_transport_in_aor_do_not_change_user(path_pair, to, status):
-    assert path_pair.same(path_pair.phone.authorization(path_pair.offers[1]), to=to) == status
+    assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[1]), to=to) == status
 
 
 def test_username_with_colon_does_not_match_its_prefix(path_pair):
@@ -146,37 +146,37 @@ def test_username_with_colon_does_not_match_its_prefix(path_pair):
         world.database.users[b"alice:x"] = b"mine"
     thief = Phone(path_pair.worlds[0], b"alice:x", b"mine")
     for nc in (1, 2):  # the second time the password is cached
-        line = thief.authorization(path_pair.offers[1], nc=nc)
-        assert path_pair.same(line, to=b"sip:alice:x@example.com") == 403
+        line = thief.authorization(path_pair.challenges[1], nc=nc)
+        assert path_pair.compare_paths(line, to=b"sip:alice:x@example.com") == 403
 
 
 def test_expired_nonce_is_rejected_before_it_is_counted(path_pair):
-    line = path_pair.phone.authorization(path_pair.offers[1])
+    line = path_pair.phone.authorization(path_pair.challenges[1])
     for world in path_pair.worlds:
         world.wait(301)
-    assert path_pair.same(line) == 401
+    assert path_pair.compare_paths(line) == 401
     assert path_pair.worlds[0].count("sipherd:auth_stale") == 1
 
 
 def test_unknown_user_gets_same_response_as_wrong_password(path_pair):
-    wrong = Phone(path_pair.worlds[0], b"alice", b"guess").authorization(path_pair.offers[1])
-    nobody = Phone(path_pair.worlds[0], b"nobody", b"guess").authorization(path_pair.offers[1])
-    assert path_pair.same(wrong) == 401
-    assert path_pair.same(nobody, to=b"sip:nobody@example.com") == 401
+    wrong = Phone(path_pair.worlds[0], b"alice", b"guess").authorization(path_pair.challenges[1])
+    nobody = Phone(path_pair.worlds[0], b"nobody", b"guess").authorization(path_pair.challenges[1])
+    assert path_pair.compare_paths(wrong) == 401
+    assert path_pair.compare_paths(nobody, to=b"sip:nobody@example.com") == 401
 
 
 def test_locked_nonce_falls_back_to_general_path(path_pair):
-    line = path_pair.phone.authorization(path_pair.offers[1])
+    line = path_pair.phone.authorization(path_pair.challenges[1])
     sets = [512 * (1 + at) for at in range(path_pair.worlds[0].nonce_table.bucket_index_mask + 1)]
     for world in path_pair.worlds:
         for at in sets:
             world.nonce_table.arena.lock(at)
-    refused = path_pair.same(line)
+    refused = path_pair.compare_paths(line)
     for world in path_pair.worlds:
         assert world.count("sipherd:lock_timeouts") == 1
         for at in sets:
             world.nonce_table.arena.unlock(at)
-    assert (refused, path_pair.same(line)) == (503, 200)
+    assert (refused, path_pair.compare_paths(line)) == (503, 200)
 
 
 @pytest.mark.parametrize(("wish", "status"), [({"realm": b"other"}, 401), ({"www": False}, 407)])
@@ -187,10 +187,10 @@ def test_fast_path_respects_realm_and_www_arguments(tmp_path, wish, status):
         if await request.authorize(**wish) is not None:
             request.save()
 
-    assert path_pair.same(path_pair.phone.authorization(path_pair.offers[0])) == 200
+    assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[0])) == 200
     for world in path_pair.worlds:
         world.core.policy = particular
-    assert path_pair.same(path_pair.phone.authorization(path_pair.offers[1])) == status
+    assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[1])) == status
 
 
 CALLEE = b"sip:100@198.51.100.20"
@@ -213,10 +213,10 @@ class CallPathPair(PathPair):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        assert self.same(self.phone.authorization(self.offers[1])) == 200
+        assert self.compare_paths(self.phone.authorization(self.challenges[1])) == 200
         for world, policy in zip(self.worlds, (default_call_policy, general_call), strict=True):
             world.core.policy = policy
-        self.offers = challenges(self.invite(b""))
+        self.challenges = challenges(self.invite(b""))
 
     def invite(self, headers: bytes, method: bytes = b"INVITE", **options: bytes) -> Message:
         """Send a request to both nodes, assert that they send the same, and return that."""
@@ -226,8 +226,8 @@ class CallPathPair(PathPair):
         assert one.data == other.data
         return one
 
-    def proof(self, offer: int = 1, method: bytes = b"INVITE", nc: int = 1) -> bytes:
-        return self.phone.authorization(self.offers[offer], method, nc=nc, target=CALLEE)
+    def authorization(self, offer: int = 1, method: bytes = b"INVITE", nc: int = 1) -> bytes:
+        return self.phone.authorization(self.challenges[offer], method, nc=nc, target=CALLEE)
 
 
 @pytest.mark.parametrize("offer", [0, 1])
@@ -236,26 +236,26 @@ def test_call_is_verified_in_place_and_loses_its_credentials(tmp_path, offer):
     before = path_pair.worlds[0].auth.verifier.secret_hash_count
     for nc, method in enumerate((b"INVITE", b"MESSAGE", b"INVITE"), 1):
         sender = b"sip:alice@example.com" + (b";user=phone" if nc == 3 else b"")
-        sent = path_pair.invite(path_pair.proof(offer, method, nc), method, sender=sender)
+        sent = path_pair.invite(path_pair.authorization(offer, method, nc), method, sender=sender)
         assert sent.is_request
         assert sent.named(b"Proxy-Authorization") == []
         assert sent.named(b"X-Account") == [b"alice@example.com"]
     assert path_pair.worlds[0].auth.verifier.secret_hash_count == before, "the fast path decided"
-    assert path_pair.invite(path_pair.proof(offer, nc=3)).status == 407, "a replay"
-    assert path_pair.invite(path_pair.proof(offer, b"MESSAGE", 4)).status == 407, (
+    assert path_pair.invite(path_pair.authorization(offer, nc=3)).status == 407, "a replay"
+    assert path_pair.invite(path_pair.authorization(offer, b"MESSAGE", 4)).status == 407, (
         "another method's digest"
     )
 
 
 def test_call_with_unusual_identity_is_decided_like_the_general_path(tmp_path):
     path_pair = CallPathPair(tmp_path)
-    assert path_pair.invite(path_pair.proof(), sender=b"sip:bob@example.com").status == 403
-    as_registrar = path_pair.proof(nc=2).removeprefix(b"Proxy-")
+    assert path_pair.invite(path_pair.authorization(), sender=b"sip:bob@example.com").status == 403
+    as_registrar = path_pair.authorization(nc=2).removeprefix(b"Proxy-")
     assert path_pair.invite(as_registrar).status == 407
-    assert path_pair.invite(as_registrar + path_pair.proof(nc=2)).named(b"Authorization") == []
+    assert path_pair.invite(as_registrar + path_pair.authorization(nc=2)).named(b"Authorization") == []
     for world in path_pair.worlds:
         world.database.users[b"anonymous"] = b"mine"
     path_pair.phone.user, path_pair.phone.password = b"anonymous", b"mine"
-    assert path_pair.invite(path_pair.proof(nc=3)).is_request  # caches the password
+    assert path_pair.invite(path_pair.authorization(nc=3)).is_request  # caches the password
     as_bob = b"P-Preferred-Identity: <sip:bob@example.com>\r\n"
-    assert path_pair.invite(path_pair.proof(nc=4) + as_bob).status == 403
+    assert path_pair.invite(path_pair.authorization(nc=4) + as_bob).status == 403

@@ -18,7 +18,7 @@ CAPACITY = 400
 NOW = 1_700_000_000
 
 
-class OvertakenTable(QueryCacheTable):
+class RacingCacheTable(QueryCacheTable):
     """A table in which another process commits between snapshot and commit, `times` times."""
 
     FILE_KIND = b"answers"
@@ -34,7 +34,7 @@ class OvertakenTable(QueryCacheTable):
 
 @pytest.fixture
 def cache(tmp_path: Path) -> UserCache:
-    table = OvertakenTable.create(str(tmp_path / "answers.table"), CAPACITY)
+    table = RacingCacheTable.create(str(tmp_path / "answers.table"), CAPACITY)
     return UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
 
 

@@ -32,7 +32,7 @@ def workers(tmp_path: Path) -> tuple[AuthWorld, AuthWorld]:
     return first, second
 
 
-def waiting(world: AuthWorld, call: bytes, password: bytes = b"wonderland") -> Phone:
+def waiting_phone(world: AuthWorld, call: bytes, password: bytes = b"wonderland") -> Phone:
     """Return a phone of alice whose REGISTER is waiting in `world` for the database."""
     alice = Phone(world, b"alice", password)
     alice.call_id = call
@@ -41,7 +41,7 @@ def waiting(world: AuthWorld, call: bytes, password: bytes = b"wonderland") -> P
     return alice
 
 
-def pass_on(source: AuthWorld, target: AuthWorld) -> None:
+def forward_notifications(source: AuthWorld, target: AuthWorld) -> None:
     for news in source.notifications:
         target.auth.user_lookup.on_worker_notification(news)
 
@@ -54,11 +54,11 @@ def test_one_query_serves_both_workers(workers):
     first, second = workers
     first.database.is_unresponsive = True
     for world, call in ((first, b"one"), (second, b"two"), (first, b"three")):
-        waiting(world, call)
+        waiting_phone(world, call)
     assert len(first.database.queries) == 1
     first.database.complete_queries()
     assert first.notifications == [b"\1s" + b"example.com\0alice"]
-    pass_on(first, second)
+    forward_notifications(first, second)
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
     assert [world.auth.user_lookup.waiters_by_cache_key for world in workers] == [{}, {}]
     names = ("auth_fetches", "auth_waits", "auth_fetch_failures")
@@ -74,10 +74,10 @@ def test_new_password_is_accepted_while_another_worker_queries_it(workers):
     for world in workers:
         world.wait(3)
     for world, call in ((first, b"one"), (second, b"two"), (first, b"three")):
-        waiting(world, call, b"new")
+        waiting_phone(world, call, b"new")
     assert len(first.database.queries) == 2
     first.database.complete_queries()
-    pass_on(first, second)
+    forward_notifications(first, second)
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
 
 
@@ -100,7 +100,7 @@ def test_result_that_could_not_be_cached(workers, state, status):
     """A full cache must not cause a 401 that makes a phone discard its password."""
     _, second = workers
     second.database.is_unresponsive = True
-    waiting(second, b"one")
+    waiting_phone(second, b"one")
     second.auth.user_lookup.on_worker_notification(bytes((state,)) + b"sexample.com\0alice")
     assert statuses(second) == [status]
 
@@ -108,9 +108,9 @@ def test_result_that_could_not_be_cached(workers, state, status):
 def test_each_waiting_request_has_its_own_timeout(workers):
     first, _ = workers
     first.database.is_unresponsive = True
-    waiting(first, b"one")
+    waiting_phone(first, b"one")
     first.wait(1)
-    waiting(first, b"two")
+    waiting_phone(first, b"two")
     assert [one.message.status for one in first.wait(1.1)] == [503]
     first.database.complete_queries()
     assert statuses(first) == [200]
@@ -119,18 +119,18 @@ def test_each_waiting_request_has_its_own_timeout(workers):
 def test_worker_that_times_out_reports_outage_to_others(workers):
     first, second = workers
     first.database.is_unresponsive = True
-    waiting(first, b"one")
+    waiting_phone(first, b"one")
     assert [one.message.status for one in first.wait(2)] == [503]
     assert first.auth.user_lookup.is_db_down
     assert not second.auth.user_lookup.is_db_down
     assert first.notifications == [b"\3sexample.com\0alice"]
-    pass_on(first, second)
+    forward_notifications(first, second)
     assert second.auth.user_lookup.is_db_down
     first.notifications.clear()
     first.database.is_unresponsive = False
     first.wait(1)
     assert Phone(first, b"bob", b"builder").register() == 200
-    pass_on(first, second)
+    forward_notifications(first, second)
     assert not second.auth.user_lookup.is_db_down, "the recovery is reported too"
 
 
@@ -138,19 +138,19 @@ def test_negative_result_and_failure_are_shared_between_workers(workers):
     first, second = workers
     first.database.is_unresponsive = True
     del first.database.users[b"alice"]
-    waiting(first, b"one")
-    waiting(second, b"two")
+    waiting_phone(first, b"one")
+    waiting_phone(second, b"two")
     first.database.complete_queries()
-    pass_on(first, second)
+    forward_notifications(first, second)
     assert (statuses(first), statuses(second)) == ([401], [401])
     for world in workers:
         world.wait(40)
     first.notifications.clear()
     first.database.is_down = True
-    waiting(first, b"three")
-    waiting(second, b"four")
+    waiting_phone(first, b"three")
+    waiting_phone(second, b"four")
     first.database.complete_queries()
-    pass_on(first, second)
+    forward_notifications(first, second)
     assert (statuses(first), statuses(second)) == ([503], [503])
     assert first.count("sipherd:auth_fetch_failures") == 1
 
@@ -158,9 +158,9 @@ def test_negative_result_and_failure_are_shared_between_workers(workers):
 def test_crash_of_querying_worker_delays_others_without_503(workers):
     first, second = workers
     first.database.is_unresponsive = True
-    waiting(first, b"one")
-    waiting(second, b"two")
-    waiting(second, b"three")
+    waiting_phone(first, b"one")
+    waiting_phone(second, b"two")
+    waiting_phone(second, b"three")
     first.database.pending_queries.clear()  # the query is lost with the first worker
     assert second.wait(2) == []
     assert len(first.database.queries) == 2
@@ -172,7 +172,7 @@ def test_waiting_requests_per_user_are_limited(workers):
     first, _ = workers
     first.database.is_unresponsive = True
     for number in range(64):
-        waiting(first, b"call-%d" % number)
+        waiting_phone(first, b"call-%d" % number)
     alice = Phone(first, b"alice", b"wonderland")
     alice.call_id = b"one-more"
     assert alice.send(headers=alice.authorization(alice.request_challenges()[0]))[0].status == 503
@@ -193,7 +193,7 @@ def test_failed_statement_affects_only_its_user(workers):
     first.database.failing_users.add(b"bob")
     bob = Phone(first, b"bob", b"builder")
     assert bob.register() == 503
-    pass_on(first, second)
+    forward_notifications(first, second)
     for world in workers:
         assert Phone(world, b"alice", b"wonderland").register() == 200
     assert not first.auth.user_lookup.is_db_down
@@ -232,7 +232,7 @@ def test_only_first_cached_user_waits_for_hanging_database(workers):
 def test_one_lost_result_is_not_an_outage(workers):
     first, _ = workers
     first.database.is_unresponsive = True
-    waiting(first, b"one")
+    waiting_phone(first, b"one")
     first.database.pending_queries.clear()
     first.wait(1)
     first.database.is_unresponsive = False
@@ -250,18 +250,18 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
     """Otherwise, under load faster than the database responds, every query would be wasted."""
     first, second = workers
     assert Phone(first, b"bob", b"builder").register() == 200
-    pass_on(first, second)
+    forward_notifications(first, second)
     first.notifications.clear()
     first.database.is_unresponsive = True
-    waiting(first, b"one")
-    waiting(second, b"two")
+    waiting_phone(first, b"one")
+    waiting_phone(second, b"two")
     asked = first.database.pending_queries[0][2]
     asked.finish(TIMED_OUT)
-    pass_on(first, second)
+    forward_notifications(first, second)
     assert (statuses(first), statuses(second)) == ([503], [503])
     assert not first.auth.user_lookup.is_db_down
     assert not second.auth.user_lookup.is_db_down
-    second.auth.user_lookup.mark_db_down(), pass_on(first, second)
+    second.auth.user_lookup.mark_db_down(), forward_notifications(first, second)
     assert second.auth.user_lookup.is_db_down, "a timeout does not mark the database as up"
     second.auth.user_lookup.mark_db_up()
     first.database.complete_queries()
@@ -289,7 +289,7 @@ def test_late_failure_is_not_an_outage(workers):
     first, _ = workers
     assert Phone(first, b"bob", b"builder").register() == 200
     first.database.is_unresponsive = True
-    waiting(first, b"one")
+    waiting_phone(first, b"one")
     asked = first.database.pending_queries[0][2]
     asked.finish(TIMED_OUT)
     assert statuses(first) == [503]
@@ -304,8 +304,8 @@ def test_lost_result_notification_causes_delay_but_no_503(workers, exists):
     if not exists:
         del first.database.users[b"alice"]
     first.database.is_unresponsive = True
-    waiting(first, b"one")
-    waiting(second, b"two")
+    waiting_phone(first, b"one")
+    waiting_phone(second, b"two")
     first.database.complete_queries()
     assert [one.message.status for one in second.wait(2.1)] == [200 if exists else 401]
 
@@ -313,7 +313,7 @@ def test_lost_result_notification_causes_delay_but_no_503(workers, exists):
 def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) -> None:
     world = AuthWorld(tmp_path)
     world.database.is_unresponsive = True
-    waiting(world, b"one")
+    waiting_phone(world, b"one")
     world.auth.user_lookup.cache.store_result(
         b"sexample.com\0alice", RESULT_NOT_FOUND, b"", world.worker.wall
     )

@@ -85,14 +85,14 @@ def test_subscriber_record_stores_hashes_not_password():
         assert [subscriber.get_ha1(kept, kind) for kind in range(3)] == [found, *DUMMY_HA1S[1:]]
 
 
-ALIKE = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
+AMBIGUOUS_NAMES = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
 
 
 def test_query_kinds_have_distinct_cache_keys():
     keys = {
         AliasQuery(b"a", b"b").cache_key,
         AliasQuery(b"b", b"a").cache_key,
-        *(kind(*two).cache_key for kind in (AllowedUrisQuery, AliasQuery) for two in ALIKE),
+        *(kind(*two).cache_key for kind in (AllowedUrisQuery, AliasQuery) for two in AMBIGUOUS_NAMES),
         AllowedUrisQuery(b"a", b"b").cache_key,
         SubscriberQuery(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).cache_key,
         SubscriberQuery(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).cache_key,

@@ -43,13 +43,13 @@ def header(message, name: str) -> list[str]:
     return [each.decode() for each in message.named(name.encode())]
 
 
-def place(message) -> tuple[int, str]:
+def media_port_and_direction(message) -> tuple[int, str]:
     """Return the port and direction of a message's first stream."""
     stream = parse_sdp(message.body).streams[0]
     return stream.port, stream.direction
 
 
-def calls_with(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[BlindTransfer]:
+def transfer_with_headers(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[BlindTransfer]:
     """Return a scenario whose carrier is trusted and adds `headers` to its INVITE."""
 
     class Scenario(kind):
@@ -82,7 +82,7 @@ def test_target_gets_new_call_id_of_same_worker(tmp_path):
 
 
 def test_target_gets_privacy_and_forwarding_history(tmp_path):
-    harness = calls_with(f"{RESTRICTED}|Diversion: <sip:4950@carrier.example>")(tmp_path)
+    harness = transfer_with_headers(f"{RESTRICTED}|Diversion: <sip:4950@carrier.example>")(tmp_path)
     invite = harness.target.last("INVITE")
     assert header(invite, "Privacy") == ["id"]
     assert header(invite, "P-Asserted-Identity") == [], "a phone is outside the trust domain"
@@ -114,7 +114,7 @@ def test_restricted_identity_goes_only_where_policy_routes_it(tmp_path, target, 
         else:
             await transfers_for_bob(request)
 
-    class Scenario(calls_with(RESTRICTED)):
+    class Scenario(transfer_with_headers(RESTRICTED)):
         def refer(self) -> None:
             self.send(
                 self.transferor, self.transferor.in_dialog("REFER", headers=f"Refer-To: <{target}>")
@@ -168,9 +168,9 @@ def test_consulted_target_without_usable_offer_gets_one(tmp_path, status, more, 
         harness.advance(0.1)
     assert media_of(third.last("INVITE").body) == media_of(CARRIER_SDP)
     harness.answer(third, TARGET_SDP)
-    assert place(carrier.last("INVITE")) == (6000, "sendrecv")
+    assert media_port_and_direction(carrier.last("INVITE")) == (6000, "sendrecv")
     harness.answer(carrier, build_sdp(4002, "0"))
-    assert place(third.last("INVITE")) == (4002, "sendrecv")
+    assert media_port_and_direction(third.last("INVITE")) == (4002, "sendrecv")
     harness.answer(third, TARGET_SDP)
     assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
     assert harness.new_methods(carrier) == ["INVITE", "ACK"]
@@ -181,7 +181,7 @@ def test_consulted_target_is_held_again_if_transferee_rejects(tmp_path):
     harness.answer(harness.target, status=488)
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, status=488)
-    assert place(harness.target.last("INVITE")) == (4000, "inactive")
+    assert media_port_and_direction(harness.target.last("INVITE")) == (4000, "inactive")
 
 
 @pytest.mark.parametrize(("status", "said"), [(488, ""), (200, CARRIER_SDP + "a=recvonly\r\n")])
@@ -189,7 +189,7 @@ def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
     harness = BlindTransfer(tmp_path, policy=RENEGOTIATING_POLICY)
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, said, status)
-    assert place(harness.carrier.last("INVITE")) == (6000, "sendrecv")
+    assert media_port_and_direction(harness.carrier.last("INVITE")) == (6000, "sendrecv")
     harness.answer(harness.carrier, CARRIER_SDP)
     assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
 
@@ -202,7 +202,7 @@ def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
     ],
 )
 def test_only_phones_get_connected_line_after_attended_transfer(tmp_path, headers, shown):
-    harness = calls_with(headers, AttendedTransfer)(tmp_path)
+    harness = transfer_with_headers(headers, AttendedTransfer)(tmp_path)
     assert header(harness.target.last("INVITE"), "P-Asserted-Identity") == [shown]
     harness.answer(harness.target, TARGET_SDP)
     assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == []
@@ -240,7 +240,7 @@ def test_transferor_is_recalled_if_target_is_busy(tmp_path, crashes):
         assert_resumed_after_crash(harness, second)
     assert second.last("INVITE").body.decode() == CARRIER_SDP
     harness.answer(second, build_sdp(5002))
-    assert place(carrier.last("INVITE")) == (5002, "sendrecv")
+    assert media_port_and_direction(carrier.last("INVITE")) == (5002, "sendrecv")
     harness.answer(carrier, CARRIER_SDP)
     harness.send(carrier, carrier.in_dialog("BYE"))
     assert harness.new_methods(second) == ["ACK", "BYE"]

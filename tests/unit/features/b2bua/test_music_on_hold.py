@@ -372,7 +372,7 @@ class ClickToDial(Harness):
         self.advance()
         self.answer(self.first, own)
 
-    answer, asked = BlindTransfer.answer, ParkRetrieval.received_methods
+    answer, received_methods = BlindTransfer.answer, ParkRetrieval.received_methods
 
 
 def test_second_party_answers_offer_of_first_party(tmp_path):
@@ -383,19 +383,19 @@ def test_second_party_answers_offer_of_first_party(tmp_path):
     assert names == [b"For 101", b"For 102"]
     harness.send(first, first.last_sent("200"))  # the ACK must wait for the SDP answer
     harness.advance()
-    assert harness.asked(first) == ["INVITE"]
+    assert harness.received_methods(first) == ["INVITE"]
     harness.answer(second, TARGET_SDP)
-    assert (harness.asked(first), media_of(first.last("ACK").body)) == (
+    assert (harness.received_methods(first), media_of(first.last("ACK").body)) == (
         ["INVITE", "ACK"],
         media_of(TARGET_SDP),
     )
-    assert (harness.asked(second), second.last("ACK").body) == (["INVITE", "ACK"], b"")
+    assert (harness.received_methods(second), second.last("ACK").body) == (["INVITE", "ACK"], b"")
     harness.send(first, first.last_sent("200"))
     harness.advance()
     # the first ACK was lost
     assert [message.method for message in first.received[-2:]] == ["ACK", "ACK"]
     harness.send(first, first.in_dialog("INFO"))
-    assert harness.asked(second)[-1] == "INFO"
+    assert harness.received_methods(second)[-1] == "INFO"
 
 
 @pytest.mark.parametrize("own", [CARRIER_SDP, build_sdp(4000, more="a=crypto:1")])
@@ -408,13 +408,13 @@ def test_first_party_is_put_on_hold_if_second_is_slow(tmp_path, own):
     harness.answer(second, TARGET_SDP)
     assert media_of(first.last("INVITE").body) == media_of(TARGET_SDP)
     harness.answer(first, CARRIER_SDP)
-    assert harness.asked(first) == ["INVITE", "ACK", "INVITE", "ACK"]
+    assert harness.received_methods(first) == ["INVITE", "ACK", "INVITE", "ACK"]
 
 
 def test_first_party_gets_ack_for_each_retransmitted_2xx(tmp_path):
     harness = ClickToDial(tmp_path, asks=False)
     first = harness.first
-    assert harness.asked(first) == ["INVITE", "ACK"]
+    assert harness.received_methods(first) == ["INVITE", "ACK"]
     acknowledged = first.received[-1].data
     for _ in range(2):
         harness.send(first, first.last_sent("200"))
@@ -429,13 +429,13 @@ def test_second_fork_of_first_party_gets_ack_and_bye(tmp_path):
     harness.advance(1)
     late = {message.data: message.method for message in first.received if message.to_tag == b"late"}
     assert [*late.values()] == ["ACK", "BYE"]
-    assert harness.asked(harness.second) == ["INVITE"]
+    assert harness.received_methods(harness.second) == ["INVITE"]
 
 
 def test_first_party_gets_ack_before_bye(tmp_path):
     harness = ClickToDial(tmp_path)
     harness.answer(harness.second, status=486)
-    assert harness.asked(harness.first) == ["INVITE", "ACK", "BYE"]
+    assert harness.received_methods(harness.first) == ["INVITE", "ACK", "BYE"]
     harness.send(harness.first, harness.first.reply(200, "BYE"))
     harness.advance(100)
     assert not harness.world.bridge_manager.loopback.handlers_by_via_branch
@@ -450,7 +450,7 @@ def test_replacement_worker_accepts_answer_of_second_party(tmp_path):
     )
     harness.advance()
     harness.answer(second, TARGET_SDP)
-    assert (harness.asked(first), media_of(first.last("ACK").body)) == (
+    assert (harness.received_methods(first), media_of(first.last("ACK").body)) == (
         ["INVITE", "ACK"],
         media_of(TARGET_SDP),
     )

@@ -24,7 +24,7 @@ from workers.settings.storage import DialogSettings
 OPUS = "a=rtpmap:%d opus/48000/2\r\n"
 
 
-def assert_joined(harness) -> None:
+def assert_bridged(harness) -> None:
     """Assert that an in-dialog request from the retriever reaches the parked caller."""
     harness.send(harness.desk, harness.desk.in_dialog("INFO"))
     assert harness.received_methods(harness.carrier)[-1] == "INFO"
@@ -40,7 +40,7 @@ def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
         [],
         ["INVITE", "ACK"],
     )
-    assert_joined(harness)
+    assert_bridged(harness)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
     harness.answer(desk, DESK_SDP)
     harness.answer(carrier, CARRIER_SDP)
     assert media_of(desk.last("ACK").body) == media_of(CARRIER_SDP)
-    assert_joined(harness)
+    assert_bridged(harness)
 
 
 def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
@@ -76,7 +76,7 @@ def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
     harness.answer(desk, DESK_SDP)
     harness.answer(carrier, build_sdp(4002))
     assert media_of(desk.last("ACK").body) == media_of(build_sdp(4002))
-    assert_joined(harness)
+    assert_bridged(harness)
 
 
 def test_retriever_may_send_reinvite_before_bridging(tmp_path):
@@ -105,7 +105,7 @@ def test_replacement_worker_continues_retrieval(tmp_path):
     harness.advance(1)
     harness.answer(harness.carrier, CARRIER_SDP)
     assert harness.received_methods(harness.desk) == []
-    assert_joined(harness)
+    assert_bridged(harness)
 
 
 class LostRetrieval(ParkRetrieval):
@@ -129,7 +129,7 @@ def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
         harness.answer(carrier, CARRIER_SDP)
     ParkRetrieval.call(harness, desk, DESK_SDP)
     harness.answer(carrier, CARRIER_SDP)
-    assert_joined(harness)
+    assert_bridged(harness)
 
 
 class LateRetrieval(ParkRetrieval):
@@ -169,7 +169,7 @@ def test_second_of_two_concurrent_retrievers_gets_bye(tmp_path):
     harness = ConcurrentRetrieval(tmp_path)
     assert harness.received_methods(harness.late) == ["BYE"]
     harness.answer(harness.carrier, CARRIER_SDP)
-    assert_joined(harness)
+    assert_bridged(harness)
 
 
 def test_call_cannot_be_retrieved_before_media_server_answers(tmp_path):

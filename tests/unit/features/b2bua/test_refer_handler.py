@@ -7,7 +7,7 @@ from tests.support.calls.scripted_phone import ScriptedPhone
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit, credentials
 
-FOLLOWS = """
+REDIRECT_POLICY = """
 async def on_request(request):
     call = await request.transfer() if request.method == "REFER" else request
     if call.method == "REGISTER":
@@ -121,7 +121,7 @@ def test_refer_in_ended_call_gets_481():
 
 
 def test_policy_runs_again_when_transfer_target_redirects(tmp_path):
-    (tmp_path / "routing.py").write_text(FOLLOWS)
+    (tmp_path / "routing.py").write_text(REDIRECT_POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     for number, name in enumerate(("bob", "carol", "dave"), 2):
         kit.register(f"sip:{name}@example.com", f"sip:{name}@192.0.2.{number}:5060")

@@ -82,7 +82,7 @@ def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, lives):
     assert (b"500" in harness.transferor.last("NOTIFY").body) != lives
 
 
-def joined(directory, policy=None):
+def complete_transfer(directory, policy=None):
     """Complete a transfer of the carrier to 103; return the office and the dialog with 103."""
     harness = BlindTransfer(directory, policy=policy)
     key = read_transfer_state(
@@ -96,7 +96,7 @@ def joined(directory, policy=None):
 
 
 def test_replacement_worker_ends_other_bridged_leg(tmp_path):
-    harness, call = joined(tmp_path)
+    harness, call = complete_transfer(tmp_path)
     assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(call.key)
     harness.advance()
@@ -104,14 +104,14 @@ def test_replacement_worker_ends_other_bridged_leg(tmp_path):
 
 
 def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
-    harness, call = joined(tmp_path)
+    harness, call = complete_transfer(tmp_path)
     assert call.edit_record(lambda record: not setattr(record, "dialog_id_number", 99))
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
     assert harness.new_methods(harness.target) == []
 
 
 def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
-    harness, _ = joined(tmp_path, with_registrar(partial(transfers, policy=with_pings)))
+    harness, _ = complete_transfer(tmp_path, with_registrar(partial(transfers, policy=with_pings)))
     harness.world.wait(300)
     NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
     harness.advance()
@@ -132,7 +132,7 @@ def test_bridged_request_uses_route_set_of_other_leg(tmp_path):
 
 
 def test_ack_from_departed_transferor_is_not_bridged(tmp_path):
-    harness, _ = joined(tmp_path)
+    harness, _ = complete_transfer(tmp_path)
     harness.send(harness.transferor, harness.transferor.in_dialog("ACK"))
     assert harness.new_methods(harness.target) == []
 
@@ -181,7 +181,7 @@ class LoopbackTransfer(BlindTransfer):
             if one.to == self.world.listeners[0]:
                 self.deliver(self.world.deliver(one.data, one.to))
 
-    def repeat(self, phone, data: bytes) -> list[str]:
+    def respond_again(self, phone, data: bytes) -> list[str]:
         """Send a response from `phone` and return the methods of the requests it triggers."""
         return [message.method for message in self.send(phone, data)]
 
@@ -195,12 +195,12 @@ def test_2xx_for_call_lost_in_worker_crash_gets_ack_and_bye(tmp_path):
     harness.send(carrier, carrier.in_dialog("BYE"))
     harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     for seconds in (4.9, 0.2):
-        assert harness.repeat(third, answer) == []
+        assert harness.respond_again(third, answer) == []
         harness.world.wait(seconds)
     elsewhere = answer.replace(b" 200 ", b" 300 ", 1)
     for other in (ringing, elsewhere, answer.replace(b"1 INVITE", b"1 INFO")):
-        assert harness.repeat(third, other) == []
-    assert harness.repeat(third, answer) == ["ACK", "BYE"]
+        assert harness.respond_again(third, other) == []
+    assert harness.respond_again(third, answer) == ["ACK", "BYE"]
 
 
 def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
@@ -213,10 +213,10 @@ def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
     harness.world.start_worker()
     harness.world.wait(6)
     moved = carrier.last_sent("200")
-    assert harness.repeat(third, third.last_sent("200")) == []
+    assert harness.respond_again(third, third.last_sent("200")) == []
     for old, new in ((b" 200 ", b" 180 "), (b" 200 ", b" 300 "), (b" INVITE", b" INFO")):
-        assert harness.repeat(carrier, moved.replace(old, new, 1)) == []
-    assert harness.repeat(carrier, moved) == ["ACK"]
+        assert harness.respond_again(carrier, moved.replace(old, new, 1)) == []
+    assert harness.respond_again(carrier, moved) == ["ACK"]
     assert carrier.last("ACK").cseq == carrier.last("INVITE").cseq
     assert harness.world.dialog_table.count_early_and_active() == (0, 2)
 
@@ -281,7 +281,7 @@ def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
 @pytest.mark.parametrize("status", [200, 486])
 def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
     """If the second transfer and the recall fail, the transferee's call ends."""
-    harness, call = joined(tmp_path)
+    harness, call = complete_transfer(tmp_path)
     third = harness.target
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     harness.send(third, third.in_dialog("BYE"))
@@ -307,7 +307,7 @@ def test_replacement_worker_repeats_initial_notify_in_result_only_mode(tmp_path)
 
 
 def test_retransmitted_2xx_during_next_transfer_gets_ack_but_no_bye(tmp_path):
-    harness, _ = joined(tmp_path)
+    harness, _ = complete_transfer(tmp_path)
     third, carrier = harness.target, harness.carrier
     harness.send(carrier, carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     harness.advance()
@@ -349,12 +349,12 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.world.start_worker()
     for old, new in ((b" 200 ", b" 180 "), (b" 200 ", b" 300 "), (b" INVITE", b" INFO")):
-        assert harness.repeat(third, late.replace(old, new, 1)) == []
-    assert harness.repeat(third, late) == ["ACK", "BYE"]
+        assert harness.respond_again(third, late.replace(old, new, 1)) == []
+    assert harness.respond_again(third, late) == ["ACK", "BYE"]
 
 
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
-    harness, call = joined(tmp_path)
+    harness, call = complete_transfer(tmp_path)
     bridge_manager, third, Harness.last = harness.world.bridge_manager, harness.target, None
     other = bridge_manager.find_bridged_dialog(call).key
     harness.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))

@@ -50,7 +50,7 @@ class SessionTimerTransfer(RandomTransfer):
         self.responded.add((phone.last("INVITE").branch, "INVITE"))
         self.send(phone, phone.reply(200, "INVITE", headers=lines, body=said))
 
-    def asked_after(self, seconds: float) -> list[str]:
+    def methods_after(self, seconds: float) -> list[str]:
         """Advance `seconds` and return the methods that the carrier receives."""
         self.new_methods(self.carrier)
         self.deliver(self.world.wait(seconds))
@@ -75,8 +75,8 @@ def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answe
     for name in answers:
         harness.respond(name)
     heard = [message.body for message in carrier.received if message.body][-1]
-    assert harness.asked_after(38) == []
-    assert harness.asked_after(7) == ["INVITE"]
+    assert harness.methods_after(38) == []
+    assert harness.methods_after(7) == ["INVITE"]
     assert carrier.last("INVITE").body == heard
     assert carrier.last("INVITE").named(b"Session-Expires") == [b"90;refresher=uac"]
     harness.respond("103")
@@ -91,29 +91,29 @@ def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds)
     harness = SessionTimerTransfer(tmp_path, policies.transfer_renegotiate)
     carrier = harness.carrier
     harness.hang_up("102")
-    assert harness.asked_after(45) == ["INVITE"]
+    assert harness.methods_after(45) == ["INVITE"]
     first = carrier.last("INVITE").cseq
     harness.world.start_worker()
     harness.sweep()
-    assert harness.asked_after(2) == ["INVITE"]
+    assert harness.methods_after(2) == ["INVITE"]
     assert carrier.last("INVITE").cseq == first
     harness.respond("103", 180)
     harness.respond("carrier", status)
     if not seconds:
         assert carrier.last("BYE")
         return
-    assert harness.asked_after(seconds - 3) == []
-    assert harness.asked_after(3) == ["INVITE"]
+    assert harness.methods_after(seconds - 3) == []
+    assert harness.methods_after(3) == ["INVITE"]
     assert carrier.last("INVITE").cseq == first + 1
 
 
 def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_music)
     harness.respond("moh", 180)
-    assert harness.asked_after(40) == []
+    assert harness.methods_after(40) == []
     harness.respond("moh")
     offer = harness.carrier.last("INVITE")
-    harness.asked_after(4)
+    harness.methods_after(4)
     assert harness.carrier.last("INVITE").data == offer.data
 
 
@@ -145,7 +145,7 @@ def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
 def test_media_server_and_target_wait_for_pending_refresh(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_music)
     harness.respond("moh", 180)
-    assert harness.asked_after(45) == ["INVITE"]
+    assert harness.methods_after(45) == ["INVITE"]
     harness.respond("moh"), harness.respond("103")
     for name in ("102", "moh", "103"):
         assert media_of(harness.carrier.last("INVITE").body) == media_of(SDP_BY_PARTY[name])
@@ -165,17 +165,17 @@ def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     assert {one.body for one in harness.target.received if one.is_request} == {called.body}
 
 
-def refreshes(harness: SessionTimerTransfer, *names: str) -> None:
+def assert_refreshed(harness: SessionTimerTransfer, *names: str) -> None:
     """Assert that at half the session interval each phone gets a re-INVITE with its last SDP."""
     phones = [harness.phones[name] for name in names]
     heard = [[message.body for message in phone.received if message.body][-1] for phone in phones]
-    assert harness.asked_after(45) == ["INVITE"]
+    assert harness.methods_after(45) == ["INVITE"]
     for name, phone, text in zip(names, phones, heard, strict=True):
         assert (harness.pending_methods(name), phone.last("INVITE").body) == (["INVITE"], text)
         harness.accept(name, SDP_BY_PARTY[name])
 
 
-def joined(directory, renegotiate: bool = False, has_relay: bool = False) -> SessionTimerTransfer:
+def complete_transfer(directory, renegotiate: bool = False, has_relay: bool = False) -> SessionTimerTransfer:
     """Bridge the carrier to 103, which does not support UPDATE either."""
 
     async def policy(request) -> None:
@@ -198,26 +198,26 @@ def joined(directory, renegotiate: bool = False, has_relay: bool = False) -> Ses
 @pytest.mark.parametrize("has_relay", [False, True])
 @pytest.mark.parametrize("renegotiate", [False, True])
 def test_refresh_of_bridged_leg_without_update_repeats_last_sdp(tmp_path, renegotiate, has_relay):
-    harness = joined(tmp_path, renegotiate, has_relay)
-    refreshes(harness, "carrier", "103")
+    harness = complete_transfer(tmp_path, renegotiate, has_relay)
+    assert_refreshed(harness, "carrier", "103")
     offer = harness.carrier.in_dialog(
         "INVITE", headers=f"{SDP}|{TIMER}", body=sdp_with_new_port("carrier")
     )
     harness.send(harness.carrier, offer)
     harness.accept("103", sdp_with_new_port("103"))
     harness.send(harness.carrier, harness.carrier.ack(harness.carrier.final_response()))
-    refreshes(harness, "carrier", "103")
+    assert_refreshed(harness, "carrier", "103")
 
 
 def test_refresh_does_not_undo_next_transfer(tmp_path):
-    harness = joined(tmp_path)
-    assert harness.asked_after(42) == []
+    harness = complete_transfer(tmp_path)
+    assert harness.methods_after(42) == []
     harness.send(
         harness.target, harness.target.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>")
     )
     harness.advance(), harness.respond("101")
     offer = harness.carrier.last("INVITE")
-    harness.asked_after(3)
+    harness.methods_after(3)
     assert harness.carrier.last("INVITE").data == offer.data
 
 
@@ -244,7 +244,7 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
 def test_491_to_refresh_of_held_party_does_not_delay_transfer(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_on_hold)
     harness.respond("carrier")
-    assert harness.asked_after(45) == ["INVITE"]
+    assert harness.methods_after(45) == ["INVITE"]
     harness.respond("carrier", 491)
     harness.answer(harness.target, SDP_BY_PARTY["103"])
     assert media_of(harness.carrier.last("INVITE").body) == media_of(SDP_BY_PARTY["103"])

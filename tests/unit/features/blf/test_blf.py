@@ -24,7 +24,7 @@ from tests.support.features.blf_harness import DeskPhone, Harness
 from workers.settings.sections import Config
 from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 
-DARK = {"101": "terminated", "102": "terminated", "103": "terminated"}
+ALL_IDLE = {"101": "terminated", "102": "terminated", "103": "terminated"}
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def harness(tmp_path):
             if watcher != user:
                 assert made.subscribe(watcher, user).status == 200
     made.advance(1)
-    assert blf_states(made) == DARK
+    assert blf_states(made) == ALL_IDLE
     return made
 
 
@@ -755,7 +755,7 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, calle
     assert set(active_blf_states(harness)) == set(left)
 
 
-async def with_a_code(request):
+async def feature_code_policy(request):
     """A policy in which dialling *8103 picks up the call ringing at 103."""
     if request.method == "REGISTER":
         request.save()
@@ -769,7 +769,7 @@ async def with_a_code(request):
 
 
 def test_call_pickup_with_feature_code(tmp_path):
-    harness = Harness(tmp_path, "101", "102", "103", policy=with_a_code)
+    harness = Harness(tmp_path, "101", "102", "103", policy=feature_code_policy)
     caller, taker = harness.phones["101"], harness.phones["103"]
     code = taker.request("INVITE", "sip:*8102@example.com")
     assert harness.send(taker, code)[-1].status == 404, "no call is ringing"
@@ -783,7 +783,7 @@ def test_call_pickup_with_feature_code(tmp_path):
     assert taken.named(b"Require") == [b"replaces"]
 
 
-async def by_group(request):
+async def group_policy(request):
     """A policy in which 200 rings 103, and other calls go to 102's voicemail."""
     if request.method == "SUBSCRIBE" and await request.watch():
         return
@@ -798,7 +798,7 @@ async def by_group(request):
 
 
 def test_blf_follows_the_phone_that_actually_rings(tmp_path):
-    harness = Harness(tmp_path, "101", "102", "103", policy=by_group)
+    harness = Harness(tmp_path, "101", "102", "103", policy=group_policy)
     for user in ("102", "103"):
         harness.subscribe("101", user)
     caller, callee = harness.phones["101"], harness.phones["103"]
@@ -815,7 +815,7 @@ def test_blf_follows_the_phone_that_actually_rings(tmp_path):
 
 def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
     """The previous user unregisters only afterwards."""
-    harness = Harness(tmp_path, "101", policy=by_group)
+    harness = Harness(tmp_path, "101", policy=group_policy)
     caller, desk = harness.phones["101"], DeskPhone("103", "192.0.2.3:5060")
     harness.phones["103"] = desk
     desk.contact = "sip:desk@192.0.2.3:5060"
@@ -836,7 +836,7 @@ def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
     assert desk.last("OPTIONS").to_tag
 
 
-async def one_after_the_other(request):
+async def serial_fork_policy(request):
     """A policy in which 200 rings 102 and 103, 300 rings 102 then 103, and 400 rings 102 twice."""
     if request.method == "SUBSCRIBE" and await request.watch():
         return
@@ -854,7 +854,7 @@ async def one_after_the_other(request):
 @pytest.fixture
 def group(tmp_path):
     """Return an office in which 101 watches the users that it calls."""
-    harness = Harness(tmp_path, "101", "102", "103", policy=one_after_the_other)
+    harness = Harness(tmp_path, "101", "102", "103", policy=serial_fork_policy)
     for user in ("102", "103"):
         harness.subscribe("101", user)
     return harness
@@ -911,7 +911,7 @@ def test_user_that_declined_can_ring_again(group):
         assert caller.blf_states["102"] == "terminated"
 
 
-def register_from_inside(harness, phone):
+def register_behind_nat(harness, phone):
     """Register `phone` from behind NAT, with a common private address."""
     phone.contact = "sip:101@192.168.1.10:5060"
     via = f"SIP/2.0/UDP 192.168.1.10:5060;branch=z9hG4bK{phone.next_serial()};rport"
@@ -929,7 +929,7 @@ def test_tenants_with_same_numbers_and_private_addresses_stay_separate(tmp_path)
     caller.aor = "sip:200@example.net"
     for phone in (here, there, caller):
         harness.phones[phone.at.hostport.decode()] = phone
-        register_from_inside(harness, phone)
+        register_behind_nat(harness, phone)
     assert [harness.subscribe("100", "101").status for _ in range(3)] == [200] * 3
     harness.send(caller, caller.request("INVITE", "sip:101@example.net"))
     harness.send(there, there.reply(180, "INVITE"))
@@ -949,7 +949,7 @@ def test_decline_does_not_affect_other_phone_with_same_private_address(group):
     caller, declines, other = group.phones.values()
     for phone in (declines, other):
         group.send(phone, phone.register(expires="0"))
-        register_from_inside(group, phone)
+        register_behind_nat(group, phone)
     group.send(caller, caller.request("INVITE", "sip:200@example.com"))
     rings(group, "102", "103")
     group.send(declines, declines.reply(486, "INVITE", tag="another"))
@@ -957,7 +957,7 @@ def test_decline_does_not_affect_other_phone_with_same_private_address(group):
     assert caller.blf_states == {"102": "terminated", "103": "early"}
 
 
-async def diverting(request):
+async def voicemail_policy(request):
     """A policy that sends unregistered users to voicemail; 200 is a group with one member."""
     if request.method == "SUBSCRIBE" and await request.watch():
         return
@@ -970,7 +970,7 @@ async def diverting(request):
 
 
 def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
-    harness = Harness(tmp_path, "101", "103", policy=diverting)
+    harness = Harness(tmp_path, "101", "103", policy=voicemail_policy)
     caller, desk = harness.phones.values()
     harness.phones["mailbox"] = mailbox = DeskPhone("mailbox", "192.0.2.3:5070")
     for user in ("102", "200"):

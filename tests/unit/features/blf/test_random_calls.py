@@ -42,7 +42,7 @@ class Line(ScriptedPhone):
         )
 
 
-class Talk:
+class RandomCall:
     """A call between two phones, which starts in the ringing state."""
 
     def __init__(self, harness: Harness, caller: str, callee: str) -> None:
@@ -52,11 +52,11 @@ class Talk:
         assert self.caller.invite is not None
         self.caller.call = self.caller.invite.call_id
         self.callee = Line(harness.phones[callee], self.caller.call)
-        self.say(self.caller, invite)
-        self.say(self.callee, self.callee.reply(180, "INVITE"))
+        self.send(self.caller, invite)
+        self.send(self.callee, self.callee.reply(180, "INVITE"))
         self.rings = True
 
-    def say(self, line: Line, data: bytes) -> None:
+    def send(self, line: Line, data: bytes) -> None:
         self.harness.send(line.phone, data)
 
     def sides(self, chance: random.Random) -> list[Line]:
@@ -65,46 +65,46 @@ class Talk:
     # -- User actions; each returns True if the call is over --
 
     def answer(self, chance: random.Random) -> bool:
-        self.say(self.callee, self.callee.reply(200, "INVITE"))
-        self.say(self.caller, self.caller.ack(self.caller.final_response()))
+        self.send(self.callee, self.callee.reply(200, "INVITE"))
+        self.send(self.caller, self.caller.ack(self.caller.final_response()))
         self.rings = False
         return False
 
     def decline(self, chance: random.Random) -> bool:
-        self.say(self.callee, self.callee.reply(486, "INVITE"))
-        self.say(self.caller, self.caller.ack(self.caller.final_response()))
+        self.send(self.callee, self.callee.reply(486, "INVITE"))
+        self.send(self.caller, self.caller.ack(self.caller.final_response()))
         return True
 
     def cancel(self, chance: random.Random) -> bool:
-        self.say(self.caller, self.caller.cancel())
-        self.say(self.callee, self.callee.reply(200, "CANCEL"))
-        self.say(self.callee, self.callee.reply(487, "INVITE"))
+        self.send(self.caller, self.caller.cancel())
+        self.send(self.callee, self.callee.reply(200, "CANCEL"))
+        self.send(self.callee, self.callee.reply(487, "INVITE"))
         return True
 
     def hold(self, chance: random.Random) -> bool:
         line, other = self.sides(chance)
-        self.say(line, line.in_dialog("INVITE"))
-        self.say(other, other.reply(200, "INVITE"))
-        self.say(line, line.ack(line.final_response()))
+        self.send(line, line.in_dialog("INVITE"))
+        self.send(other, other.reply(200, "INVITE"))
+        self.send(line, line.ack(line.final_response()))
         return False
 
     def hang_up(self, chance: random.Random) -> bool:
         line, other = self.sides(chance)
-        self.say(line, line.in_dialog("BYE"))
-        self.say(other, other.reply(200, "BYE"))
+        self.send(line, line.in_dialog("BYE"))
+        self.send(other, other.reply(200, "BYE"))
         return True
 
     def refer(self, chance: random.Random, to: str) -> str:
         """Send a REFER and a BYE from one party; return the name of the transferee."""
         line, other = self.sides(chance)
-        self.say(line, line.in_dialog("REFER", headers=f"Refer-To: <sip:{to}@example.com>"))
-        self.say(other, other.reply(202, "REFER"))
-        self.say(line, line.in_dialog("BYE"))
-        self.say(other, other.reply(200, "BYE"))
+        self.send(line, line.in_dialog("REFER", headers=f"Refer-To: <sip:{to}@example.com>"))
+        self.send(other, other.reply(202, "REFER"))
+        self.send(line, line.in_dialog("BYE"))
+        self.send(other, other.reply(200, "BYE"))
         return other.name
 
 
-def wanted(talks: list[Talk]) -> dict[str, str]:
+def expected_states(talks: list[RandomCall]) -> dict[str, str]:
     """Return the expected BLF states: ringing takes precedence, and a caller is busy."""
     blf_states = dict.fromkeys(NAMES, "terminated")
     for talk in sorted(talks, key=lambda talk: talk.rings):
@@ -129,7 +129,7 @@ def test_blf_always_matches_call_state(tmp_path, seed):
         harness.phones["cisco"].status = chance.choice([200, 200, 0])
         free = [name for name in NAMES if sum(name in talk.names for talk in talks) < 2]
         if len(free) > 1 and (not talks or chance.random() < 0.4):
-            talks.append(Talk(harness, *chance.sample(free, 2)))
+            talks.append(RandomCall(harness, *chance.sample(free, 2)))
         else:
             talk = talks.pop(chance.randrange(len(talks)))
             if talk.rings:
@@ -139,13 +139,13 @@ def test_blf_always_matches_call_state(tmp_path, seed):
             others = [name for name in free if name not in talk.names]
             if not talk.rings and others and chance.random() < 0.3:
                 to = chance.choice(others)
-                talks.append(Talk(harness, talk.refer(chance, to), to))
+                talks.append(RandomCall(harness, talk.refer(chance, to), to))
             elif not is_over(chance):
                 talks.append(talk)
         harness.advance(5 if is_late else 1.1)
         for name, phone in harness.phones.items():
             if phone.status == 0:  # it gets the remaining updates once it responds
                 continue
-            expected = wanted(talks)
+            expected = expected_states(talks)
             del expected[name]
             assert phone.blf_states == expected, [(talk.names, talk.rings) for talk in talks]

@@ -17,10 +17,10 @@ from proxy.sip.message import parse
 from tests.support.calls.flow import Flow
 
 BOTH_RING = ["reply bob 180", "reply desk 180"]
-TAKEN = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
+COMPLETED_ELSEWHERE = 'Reason: SIP;cause=200;text="Call completed elsewhere"'
 
 
-def calling(directory: Path, *more: str, **options: float) -> Flow:
+def start_call(directory: Path, *more: str, **options: float) -> Flow:
     """Start a call that forks to bob's two phones, with a mailbox as fallback."""
 
     async def policy(request: Request) -> None:
@@ -70,13 +70,13 @@ def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5
 def test_node_that_missed_the_response_withdraws_silently(
     tmp_path, options, before, status, seconds, cancelled
 ):
-    flow = calling(tmp_path, **options)
+    flow = start_call(tmp_path, **options)
     flow.run(before)
     replicate_remote_response(flow, status)
     record = flow.run(["records"])
     sent = flow.wait(str(seconds))
     assert [line.split()[1] for line in sent] == cancelled.split()
-    assert all("CANCEL" in line and line.endswith(TAKEN) for line in sent)
+    assert all("CANCEL" in line and line.endswith(COMPLETED_ELSEWHERE) for line in sent)
     flow.run([f"reply {name} 487" for name in cancelled.split()])
     assert all("CANCEL" in line for line in flow.wait("200"))
     assert (flow.run(["records"]), flow.world.remaining_state()) == (record, (0, 0, 0))
@@ -86,7 +86,7 @@ def test_node_that_missed_the_response_withdraws_silently(
 
 
 def test_node_with_only_failures_withdraws_while_phone_rings_elsewhere(tmp_path):
-    flow = calling(tmp_path, silence=1)
+    flow = start_call(tmp_path, silence=1)
     flow.run(["reply desk 100", "wait 1.1"])
     replicate_remote_response(flow, 180)
     assert [line.split()[:3] for line in flow.reply("desk", "486")] == [["desk", "<-", "ACK"]]
@@ -94,7 +94,7 @@ def test_node_with_only_failures_withdraws_while_phone_rings_elsewhere(tmp_path)
 
 
 def test_node_that_got_all_failures_continues_despite_remote_ringing(tmp_path):
-    flow = calling(tmp_path)
+    flow = start_call(tmp_path)
     replicate_remote_response(flow, 180)
     assert flow.run(["reply bob 486", "reply desk 486"])[-1].startswith("mailbox <- INVITE")
 
@@ -114,7 +114,7 @@ def test_node_that_got_all_failures_continues_despite_remote_ringing(tmp_path):
 )
 def test_which_node_keeps_the_call(tmp_path, case, leaves):
     """The node with the latest update keeps the call, or the one for which a phone rings."""
-    flow = calling(tmp_path)
+    flow = start_call(tmp_path)
     worker = flow.world.worker
     if "nobody" not in case:
         at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
@@ -134,7 +134,7 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
 @pytest.mark.parametrize("phone", ["bob", "desk"])
 def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is_dead):
     """The latest response came from a third phone, to this node."""
-    flow = calling(tmp_path, "registered third 192.0.2.4:5060 user=bob")
+    flow = start_call(tmp_path, "registered third 192.0.2.4:5060 user=bob")
     flow.run(["reply third 180"])
     worker, rings = flow.world.worker, flow.phones[phone]
     call = worker.dialog_tracker.get_dialog(b"x\0alice1")
@@ -147,7 +147,7 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
 
 @pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])
 def test_node_that_got_cancel_or_6xx_keeps_the_call(tmp_path, ending):
-    flow = calling(tmp_path)
+    flow = start_call(tmp_path)
     flow.run([ending])
     replicate_remote_response(flow, 180)
     assert flow.wait("0.6")[0].split()[1:4] == ["bob", "<-", "INVITE"]
@@ -155,9 +155,9 @@ def test_node_that_got_cancel_or_6xx_keeps_the_call(tmp_path, ending):
 
 @pytest.mark.parametrize("ringing", [["bob"], ["desk"], ["bob", "desk"]])
 def test_peers_get_cancel_reason_if_a_branch_has_not_responded(tmp_path, ringing):
-    flow, told = calling(tmp_path), []
+    flow, told = start_call(tmp_path), []
     flow.world.worker.send_to_anycast_peers = told.append
     flow.run([f"reply {name} 180" for name in ringing])
     alice = flow.phones["alice"]
-    flow.deliver(alice, alice.cancel().replace(b"CSeq", TAKEN.encode() + b"\r\nCSeq"))
-    assert [TAKEN.encode() in each for each in told] == [True] * (len(ringing) == 1)
+    flow.deliver(alice, alice.cancel().replace(b"CSeq", COMPLETED_ELSEWHERE.encode() + b"\r\nCSeq"))
+    assert [COMPLETED_ELSEWHERE.encode() in each for each in told] == [True] * (len(ringing) == 1)

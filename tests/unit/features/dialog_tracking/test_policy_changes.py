@@ -19,17 +19,17 @@ from tests.support.calls.world import Sent, World, address, script_of
 from workers.settings.storage import DialogSettings
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
-SHOWN = b"sip:alice@198.51.100.1:4444"
-SHOWN_BOB = b"sip:bob@198.51.100.2:5555"
+ALICE_CONTACT = b"sip:alice@198.51.100.1:4444"
+BOB_CONTACT = b"sip:bob@198.51.100.2:5555"
 MOVED = b"sip:sales@moved.example.com"
 
 
 class Call:
     """A call from Alice to Bob through a policy that changes From, To and Contact."""
 
-    def __init__(self, directory: Path, contact: bytes = SHOWN) -> None:
+    def __init__(self, directory: Path, contact: bytes = ALICE_CONTACT) -> None:
         self.contact = contact
-        self.judged: list[Validity] = []
+        self.validities: list[Validity] = []
         self.fixed: list[tuple[bytes, bytes]] = []
         script = script_of(self.on_request, self.on_reply)
         self.world = World(directory, script, dialogs=DialogSettings(enabled=True))
@@ -37,7 +37,7 @@ class Call:
 
     async def on_request(self, request: Request) -> None:
         if request.in_dialog:
-            self.judged.append(request.validate_dialog())
+            self.validities.append(request.validate_dialog())
             before = request.uri.raw
             assert request.fix_route()
             self.fixed.append((before, request.uri.raw))
@@ -54,7 +54,7 @@ class Call:
 
     def on_reply(self, request: Request, reply: Reply) -> None:
         if reply.method == "INVITE":
-            reply.replace_header(b"Contact", b"<%b>" % SHOWN_BOB)
+            reply.replace_header(b"Contact", b"<%b>" % BOB_CONTACT)
 
     def deliver(self, data: bytes, source: ScriptedPhone) -> list[Sent]:
         sent = self.world.deliver(data, source.at)
@@ -82,7 +82,7 @@ def test_record_stores_headers_as_forwarded(tmp_path):
     call = Call(tmp_path).set_up()
     assert call.bob.received[0].from_addr.display == b"Sales"
     record = call.record()
-    assert (record.caller.contact, record.callees[0].contact) == (SHOWN, SHOWN_BOB)
+    assert (record.caller.contact, record.callees[0].contact) == (ALICE_CONTACT, BOB_CONTACT)
     assert (record.from_uri, record.to_uri) == (b"sip:alice@example.com", b"sip:bob@example.com")
     assert record.mangled_from_uri == b"sip:+4930123456@example.com"
     assert record.mangled_to_uri == b"sip:555@gateway.example.com"
@@ -93,7 +93,7 @@ def test_early_dialog_stores_rewritten_contact(tmp_path):
     call.deliver(call.alice.request("INVITE", "sip:bob@example.com"), call.alice)
     call.deliver(call.bob.reply(180, "INVITE"), call.bob)
     (leg,) = call.record().callees
-    assert (leg.contact, leg.flags) == (SHOWN_BOB, LEG_FLAG_NOT_REGISTERED_PHONE)
+    assert (leg.contact, leg.flags) == (BOB_CONTACT, LEG_FLAG_NOT_REGISTERED_PHONE)
 
 
 def test_target_refresh_stores_contact_rewritten_by_policy(tmp_path):
@@ -102,18 +102,18 @@ def test_target_refresh_stores_contact_rewritten_by_policy(tmp_path):
     call.deliver(call.alice.in_dialog("INVITE"), call.alice)
     call.deliver(call.bob.reply(200, "INVITE"), call.bob)
     record = call.record()
-    assert (record.caller.contact, record.callees[0].contact) == (MOVED, SHOWN_BOB)
+    assert (record.caller.contact, record.callees[0].contact) == (MOVED, BOB_CONTACT)
 
 
 def test_requests_to_rewritten_contact_are_valid(tmp_path):
     call = Call(tmp_path).set_up()
-    assert call.alice.peer.encode() == SHOWN_BOB
+    assert call.alice.peer.encode() == BOB_CONTACT
     call.deliver(call.alice.in_dialog("INFO"), call.alice)
     call.deliver(call.bob.in_dialog("INFO", cseq="7"), call.bob)
     elsewhere = "sip:alice@192.0.2.1:5060"
     call.deliver(call.bob.in_dialog("INFO", cseq="8", uri=elsewhere), call.bob)
-    assert call.judged == [Validity.VALID, Validity.VALID, Validity.BAD_TARGET]
-    assert call.fixed == [(SHOWN_BOB, SHOWN_BOB), (SHOWN, SHOWN), (elsewhere.encode(), SHOWN)]
+    assert call.validities == [Validity.VALID, Validity.VALID, Validity.BAD_TARGET]
+    assert call.fixed == [(BOB_CONTACT, BOB_CONTACT), (ALICE_CONTACT, ALICE_CONTACT), (elsewhere.encode(), ALICE_CONTACT)]
 
 
 def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
@@ -126,7 +126,7 @@ def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
     to_bob, to_alice = (datagram.message for datagram in call.world.collect())
     assert to_bob.from_addr.uri == b"sip:+4930123456@example.com"
     assert to_bob.to_addr.uri == b"sip:555@gateway.example.com"
-    assert (to_bob.request_uri, to_alice.request_uri) == (SHOWN_BOB, SHOWN)
+    assert (to_bob.request_uri, to_alice.request_uri) == (BOB_CONTACT, ALICE_CONTACT)
     assert to_alice.from_addr.uri == b"sip:bob@example.com"
     assert to_alice.to_addr.uri == b"sip:alice@example.com"
 

@@ -40,7 +40,7 @@ class Nodes:
     def rows(self) -> list[tuple[bytes, bytes]]:
         return self.flow.world.dialog_table.scan(0, 100)[0]
 
-    def move(self, known: list[tuple[bytes, bytes]], node: int = 2) -> None:
+    def switch_to(self, known: list[tuple[bytes, bytes]], node: int = 2) -> None:
         """Switch to `node`, whose dialog table then contains the records in `known`."""
         self.flow.replicated_dialogs = known
         self.flow.run(["failover"])
@@ -62,7 +62,7 @@ class Nodes:
                 dialog_gauge_increment(body[STATE_OFFSET]),
             )
 
-    def let_pass(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         """Advance time and retry deferred dialog changes, as the worker's loop does."""
         world = self.flow.world
         world.wait(seconds)
@@ -85,13 +85,13 @@ def test_bye_waits_for_replicated_record(nodes, side, elsewhere):
     other = "bob" if side == "alice" else "alice"
     for step in (f"bye {side}", f"reply {other} 200 BYE"):
         if step.startswith(elsewhere):
-            nodes.move([])
+            nodes.switch_to([])
         assert nodes.flow.run([step])
     assert nodes.calls() == []
-    nodes.let_pass(0.3)
+    nodes.advance(0.3)
     nodes.replicate_call()
     assert [call.state for call in nodes.calls()] == [DialogState.CONFIRMED]
-    nodes.let_pass(0.3)
+    nodes.advance(0.3)
     (call,) = nodes.calls()
     assert (call.state, call.end_reason_text) == (
         DialogState.DELETED,
@@ -100,21 +100,21 @@ def test_bye_waits_for_replicated_record(nodes, side, elsewhere):
 
 
 def test_changes_for_call_that_is_never_replicated_are_dropped(nodes):
-    nodes.move([])
+    nodes.switch_to([])
     nodes.flow.run(["ack alice", "bye alice", "reply bob 200 BYE"])
     store = nodes.flow.world.worker.dialog_tracker.store
     assert len(store.changes_awaiting_replication) == 2
-    nodes.let_pass(29)
+    nodes.advance(29)
     assert len(store.changes_awaiting_replication) == 2
-    nodes.let_pass(1)
+    nodes.advance(1)
     assert len(store.changes_awaiting_replication) == 0
     assert nodes.calls() == []
 
 
 def test_2xx_replicated_after_bye_does_not_revive_call(nodes):
     """The node saw the early dialog itself, so the BYE might have ended only that."""
-    nodes.move([])
-    nodes.move(nodes.ringing, 1)
+    nodes.switch_to([])
+    nodes.switch_to(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     assert [call.state for call in nodes.calls()] == [DialogState.EARLY]
     nodes.replicate_call()
@@ -124,7 +124,7 @@ def test_2xx_replicated_after_bye_does_not_revive_call(nodes):
 
 
 def test_bye_overtakes_ack(nodes):
-    nodes.move(nodes.ringing, 1)
+    nodes.switch_to(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     nodes.flow.run(["retransmit alice ACK"])
     assert [call.state for call in nodes.calls()] == [DialogState.DELETED]
@@ -138,17 +138,17 @@ def test_bye_ends_call_whose_callee_no_node_has_recorded(nodes):
     assert invited
     nodes.up = nodes.rows()
     nodes.flow.run(["reply bob 200"])
-    nodes.move([])
+    nodes.switch_to([])
     nodes.flow.run(["ack alice", "bye alice", "reply bob 200 BYE"])
     nodes.replicate_call()
-    nodes.let_pass(0.3)
+    nodes.advance(0.3)
     assert DialogState.UNCONFIRMED not in [call.state for call in nodes.calls()]
     ended = [call for call in nodes.calls() if call.state == DialogState.DELETED]
     assert [call.end_reason_text for call in ended] == ["Downstream BYE"]
 
 
 def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
-    nodes.move(nodes.ringing, 1)
+    nodes.switch_to(nodes.ringing, 1)
     nodes.flow.run(["bye alice", "reply bob 200 BYE"])
     assert nodes.flow.deliver(nodes.flow.phones["bob"], nodes.answer)
     nodes.flow.run(["retransmit alice ACK"])
@@ -157,7 +157,7 @@ def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
     assert call.answered_ms
 
 
-def unheard(directory: Path, *steps: str, answer: str = "") -> Flow:
+def answer_before_replication(directory: Path, *steps: str, answer: str = "") -> Flow:
     """Set up a call that Bob has answered while the other node knows only the INVITE."""
     flow = Flow(directory)
     flow.run([*RINGING[:3], *steps, "replicate", f"reply bob 200 {answer}"])
@@ -195,7 +195,7 @@ BEHIND = (
     ],
 )
 def test_ack_recreates_callee_leg_as_2xx_would(tmp_path, steps, answer):
-    flow = unheard(tmp_path, *steps, answer=answer)
+    flow = answer_before_replication(tmp_path, *steps, answer=answer)
     known = callees(flow)
     flow.run(["failover", "ack alice"])
     assert callees(flow) == known
@@ -203,7 +203,7 @@ def test_ack_recreates_callee_leg_as_2xx_would(tmp_path, steps, answer):
 
 
 def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path):
-    flow = unheard(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "crash", answer=BEHIND)
+    flow = answer_before_replication(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "crash", answer=BEHIND)
     assert [leg[0] for leg in callees(flow)] == [b"first", b"bob"]
     assert "x CONFIRMED_NA | bob CONFIRMED_NA" in flow.run(["calls"])
 
@@ -211,20 +211,20 @@ def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path)
 @pytest.mark.parametrize("ringing", [MAX_DIALOG_LEGS - 1, MAX_DIALOG_LEGS])
 def test_ack_adds_callee_leg_only_below_leg_limit(tmp_path, ringing):
     rings = [f"reply bob 180 tag=t{number}" for number in range(ringing)]
-    flow = unheard(tmp_path, NAMED, *rings, answer="tag=last")
+    flow = answer_before_replication(tmp_path, NAMED, *rings, answer="tag=last")
     assert flow.run(["failover", "ack alice"])
     tags = [*(b"t%d" % number for number in range(ringing)), b"last"]
     assert [leg[0] for leg in callees(flow)] == tags[:MAX_DIALOG_LEGS]
 
 
 def test_bye_from_callee_creates_leg_without_contact_or_route(tmp_path):
-    flow = unheard(tmp_path, NAMED)
+    flow = answer_before_replication(tmp_path, NAMED)
     assert flow.run(["failover", "bye bob"])[0].startswith("alice <- BYE")
     assert [leg[:3] for leg in callees(flow)] == [(b"bob", b"", b"")]
 
 
 def test_other_requests_do_not_imply_call_was_answered(tmp_path):
-    flow = unheard(tmp_path, NAMED)
+    flow = answer_before_replication(tmp_path, NAMED)
     flow.run(["ack alice", "failover", "dialog alice INFO", "dialog bob UPDATE"])
     assert callees(flow) == []
     flow.run(["end x", "sweep", "retransmit alice ACK"])

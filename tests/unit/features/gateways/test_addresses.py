@@ -50,26 +50,26 @@ class Node:
     """A worker that periodically resolves the addresses of its gateways."""
 
     def __init__(self, directory: Path) -> None:
-        self.here = world(directory)
-        self.worker = self.here.worker
+        self.world = world(directory)
+        self.worker = self.world.worker
         self.worker.resolve = self.resolve
-        self.told = NextHopResult((NORTH,))
+        self.dns_result = NextHopResult((NORTH,))
         self.table = GatewayTable.create(None, 8)
         self.reload()
         self.addresses = GatewayAddresses(self.worker)
 
     def resolve(self, _h: bytes, _p: int, _t: bytes, callback: Callable[[Any], None]) -> None:
-        callback(self.told)
+        callback(self.dns_result)
 
     def reload(self) -> None:
         source = GatewayDefinitionSource(Path(), self.table)
         source.reload_if_changed(SETS)
         self.worker.features[Gateways] = build_gateways(source, self.table)
 
-    def known(self) -> list[str]:
+    def matched_gateways(self) -> list[str]:
         """Advance 31 s and return the gateway names for the two test addresses ("" if none)."""
-        self.here.now += 31
-        self.here.sync_clock()
+        self.world.now += 31
+        self.world.sync_clock()
         self.addresses.refresh_addresses()
         gateways = [
             self.worker.features[Gateways].sources.find_gateway(each, b"")
@@ -114,16 +114,16 @@ def test_operator_command_overrides_carrier_state_in_table(tmp_path):
 
 def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
     node = Node(tmp_path)
-    assert node.known() == ["north", ""]
-    node.told = NextHopResult((MOVED,))
-    assert node.known() == ["", "north"]
+    assert node.matched_gateways() == ["north", ""]
+    node.dns_result = NextHopResult((MOVED,))
+    assert node.matched_gateways() == ["", "north"]
     for failure in (DNS_TIMEOUT, DNS_QUEUE_FULL):  # inconclusive DNS results
-        node.told = NextHopResult((), failure)
-        assert node.known() == ["", "north"]
+        node.dns_result = NextHopResult((), failure)
+        assert node.matched_gateways() == ["", "north"]
     node.reload()
-    assert node.known() == ["", "north"]
-    node.told = NextHopResult((), NO_SUCH_HOST)
-    assert node.known() == ["", ""]
+    assert node.matched_gateways() == ["", "north"]
+    node.dns_result = NextHopResult((), NO_SUCH_HOST)
+    assert node.matched_gateways() == ["", ""]
     south = node.worker.features[Gateways].sources.find_gateway(address("192.0.2.60:9"), b"")
     assert south is not None
     assert south.name == "south"
@@ -131,12 +131,12 @@ def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
 
 def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
     node, asked = Node(tmp_path), []
-    node.told = NextHopResult((NORTH, MOVED))
-    assert node.known() == ["north", "north"]
+    node.dns_result = NextHopResult((NORTH, MOVED))
+    assert node.matched_gateways() == ["north", "north"]
     node.worker.resolve = lambda *arguments: asked.append(arguments[:3])
     for _ in range(60):
-        node.here.now += 1
-        node.here.sync_clock()
+        node.world.now += 1
+        node.world.sync_clock()
         node.addresses.refresh_addresses()
     assert asked == [(b"north.example.net", 5071, b"udp")] * 2
 
@@ -150,7 +150,7 @@ def test_names_are_resolved_in_batches_of_100(tmp_path):
         node.addresses.refresh_addresses()
         assert len(asked) == len({*asked}) == so_far
     node.reload()
-    node.known()
+    node.matched_gateways()
     assert asked[130:] == [b"north.example.net"], (
         "the names of removed gateways are no longer resolved"
     )

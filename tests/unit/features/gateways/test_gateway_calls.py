@@ -31,8 +31,8 @@ from workers.testing import fake_worker
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
 
-AT = "192.0.2.50:5060"
-OURS = ("192.0.2.100:5060", "192.0.2.100:5070")
+NORTH_ADDRESS = "192.0.2.50:5060"
+LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 CALLERS = ("alice@example.com", "bob@example.com", "eve@example.com", "eve@example.net")
 
 
@@ -267,8 +267,8 @@ def test_down_reason_distinguishes_unreachable_from_timeout(
     tmp_path: Path, host: str, reason: bytes
 ) -> None:
     members = {"north": {"uri": f"sip:{host}"}, "south": {"uri": "sip:192.0.2.51"}}
-    kit = trunk(tmp_path, members, {"gw.example.net": [AT]})
-    kit.world.unreachable.add(fake_worker.address(AT))
+    kit = trunk(tmp_path, members, {"gw.example.net": [NORTH_ADDRESS]})
+    kit.world.unreachable.add(fake_worker.address(NORTH_ADDRESS))
     for _ in range(3):
         assert call(kit).to.host == b"192.0.2.51"
     assert kit.log[-1] == f"gateway is down {{'gateway': 'north', 'reason': {reason!r}}}"
@@ -300,10 +300,10 @@ def test_prefix_routes_use_response_timeout_of_their_own_set(tmp_path: Path) -> 
 
 def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
     """A reload has removed the gateway, but its name still resolves."""
-    there = fake_worker.address(AT)
+    there = fake_worker.address(NORTH_ADDRESS)
     kits = [
         with_policy(
-            tmp_path, "pass", gateways={"a": {"members": members}}, names={"gw.example.net": [AT]}
+            tmp_path, "pass", gateways={"a": {"members": members}}, names={"gw.example.net": [NORTH_ADDRESS]}
         )
         for members in ({"gone": {"uri": "sip:gw.example.net"}}, {"new": {"uri": "sip:192.0.2.51"}})
     ]
@@ -319,25 +319,25 @@ def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
 
 
 def test_two_gateways_at_one_address_are_distinguished_by_listener(tmp_path: Path) -> None:
-    members = {f"gw{n}": {"uri": f"sip:{AT}", "listener": each} for n, each in enumerate(OURS)}
+    members = {f"gw{n}": {"uri": f"sip:{NORTH_ADDRESS}", "listener": each} for n, each in enumerate(LISTENERS)}
     kit = with_policy(
         tmp_path,
         "request.add_header('X-Gateway', request.gateway.name)\n"
         "request.relay([target_for('sip:1@192.0.2.9')])",
         gateways={"a": {"members": members}},
-        listeners=OURS,
+        listeners=LISTENERS,
     )
     for number in (0, 1):
-        (sent,) = kit.request("MESSAGE", "sip:1@example.com", source=AT, listener=number)
+        (sent,) = kit.request("MESSAGE", "sip:1@example.com", source=NORTH_ADDRESS, listener=number)
         assert (sent.header("X-Gateway"), sent.listener) == (f"gw{number}", number)
 
 
 @pytest.mark.parametrize(
     ("leaves_by", "change", "contact"),
     [
-        (OURS[0], "change_from(uri='sip:sales@example.com')", "10.0.0.7:5060"),
-        (OURS[1], "change_from(uri='sip:sales@example.com')", "203.0.113.9:4000"),
-        (OURS[1], "record_route()", "10.0.0.7:5060"),
+        (LISTENERS[0], "change_from(uri='sip:sales@example.com')", "10.0.0.7:5060"),
+        (LISTENERS[1], "change_from(uri='sip:sales@example.com')", "203.0.113.9:4000"),
+        (LISTENERS[1], "record_route()", "10.0.0.7:5060"),
     ],
 )
 def test_nat_address_and_original_from_are_restored_from_route(
@@ -353,7 +353,7 @@ def test_nat_address_and_original_from_are_restored_from_route(
         there = target_for("sip:1@192.0.2.9:5060", socket="{leaves_by}")
         request.relay(None if request.in_dialog else [there])
         """,
-        listeners=OURS,
+        listeners=LISTENERS,
     )
     caller = {"source": "203.0.113.9:4000", "headers": {"Contact": f"<sip:alice@{contact}>"}}
     *_, invite = kit.request("INVITE", "sip:1@example.com", **caller)
@@ -383,7 +383,7 @@ def test_dropped_request_is_not_sent_to_a_gateway(tmp_path: Path) -> None:
         request.drop()
         request.log('tried', status=(await request.relay_to('trunk')).status)
         """
-    kit = with_policy(tmp_path, body, gateways={"trunk": {"members": {"a": {"uri": f"sip:{AT}"}}}})
+    kit = with_policy(tmp_path, body, gateways={"trunk": {"members": {"a": {"uri": f"sip:{NORTH_ADDRESS}"}}}})
     assert kit.request("MESSAGE", "sip:1@example.com") == []
     assert [(line[:5], line[-4:]) for line in kit.log if "resolved" not in line] == [
         ("tried", "500}")

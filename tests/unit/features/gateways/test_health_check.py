@@ -31,7 +31,7 @@ MEMBERS = {
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 
 
-class Probed:
+class PingedGateway:
     """A worker that pings one gateway on the timekeeper's request."""
 
     def __init__(self, directory: Path, name: str = "north") -> None:
@@ -42,7 +42,7 @@ class Probed:
         self.name = name
         self.number = 0
 
-    def ask(self) -> list[Sent]:
+    def ping(self) -> list[Sent]:
         """Send the next OPTIONS ping and return the messages sent."""
         self.number += 1
         self.prober.start_probe(b"probe%d@here\0%b" % (self.number, self.name.encode()))
@@ -55,7 +55,7 @@ class Probed:
 
 
 def test_ping_is_sent_from_listener_of_gateway(tmp_path):
-    (datagram,) = Probed(tmp_path).ask()
+    (datagram,) = PingedGateway(tmp_path).ping()
     assert (str(datagram), datagram.listener) == ("192.0.2.50:5060 OPTIONS sip:192.0.2.50", 1)
     message = datagram.message
     assert (message.call_id, message.cseq, message.max_forwards) == (b"probe1@here", 1, 70)
@@ -65,27 +65,27 @@ def test_ping_is_sent_from_listener_of_gateway(tmp_path):
 
 
 def test_lost_ping_does_not_count_on_a_node_that_is_cut_off(tmp_path):
-    probed = Probed(tmp_path)
+    probed = PingedGateway(tmp_path)
     world, cluster = probed.kit.world, SharedClusterState.create(None, 1)
     gateways, world.cluster = world.worker.features[Gateways], cluster
     world.start_worker()
     world.worker.features[Gateways], probed.prober = gateways, GatewayProber(world.worker)
     for state, failures in ((PEERS_UNREACHABLE_AND_NO_SIP_TRAFFIC, 0), (PEERS_IN_SYNC, 1)):
         cluster.set_peer_sync_state(state)
-        probed.ask()
+        probed.ping()
         probed.kit.advance(3)
         assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == failures
 
 
 def test_ping_uses_our_name_in_contact(tmp_path):
-    (datagram,) = Probed(tmp_path, "named").ask()
+    (datagram,) = PingedGateway(tmp_path, "named").ping()
     assert datagram.header("Contact") == "<sip:sbc.example.net:5070>"
 
 
 @pytest.mark.parametrize(("status", "misses"), [(200, 0), (404, 0), (503, 1)])
 def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
-    probed = Probed(tmp_path)
-    (datagram,) = probed.ask()
+    probed = PingedGateway(tmp_path)
+    (datagram,) = probed.ping()
     probed.kit.answer(datagram, status)
     assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses
     table, now_ms = (
@@ -100,10 +100,10 @@ def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
 
 
 def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
-    probed = Probed(tmp_path)
+    probed = PingedGateway(tmp_path)
     for misses in (1, 2, 3):
         assert not probed.state(IS_DOWN_FIELD)
-        probed.ask()
+        probed.ping()
         probed.kit.advance(1.9)
         assert probed.state(CONSECUTIVE_TIMEOUTS_FIELD) == misses - 1
         probed.kit.advance(0.2)
@@ -112,7 +112,7 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
     for is_down in (1, 0):
         (datagram,) = [
             sent_message
-            for sent_message in probed.ask()
+            for sent_message in probed.ping()
             if sent_message.message.call_id.startswith(b"probe")
         ]
         probed.kit.answer(datagram, 200)
@@ -121,33 +121,33 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
 
 
 def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
-    probed = Probed(tmp_path)
+    probed = PingedGateway(tmp_path)
     table = probed.kit.world.worker.features[Gateways].table
     health.record_gateway_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
     for answers, is_down in ((False, 0), (True, 1)):
         if answers:
-            probed.kit.answer(probed.ask()[-1], 200)
+            probed.kit.answer(probed.ping()[-1], 200)
         for _ in range(3):
-            probed.ask()
+            probed.ping()
             probed.kit.advance(2.1)
         assert probed.state(IS_DOWN_FIELD) == is_down
 
 
 @pytest.mark.parametrize(("name", "reason"), [("gone", b"no address"), ("north", b"no answer")])
 def test_down_reason_distinguishes_dns_failure_from_503(tmp_path, name, reason):
-    probed = Probed(tmp_path, name)
+    probed = PingedGateway(tmp_path, name)
     for _ in range(3):
-        assert [probed.kit.answer(datagram, 503) for datagram in probed.ask()] == [[]] * (
+        assert [probed.kit.answer(datagram, 503) for datagram in probed.ping()] == [[]] * (
             name == "north"
         )
     assert probed.kit.log == [f"gateway is down { {'gateway': name, 'reason': reason} }"]
 
 
 def test_dns_timeout_is_not_reported_as_no_address(tmp_path):
-    probed = Probed(tmp_path, "gone")
+    probed = PingedGateway(tmp_path, "gone")
     probed.kit.world.delays_dns = True
     for _ in range(3):
-        probed.ask(), probed.kit.advance(2.1)
+        probed.ping(), probed.kit.advance(2.1)
     assert probed.kit.log == ["gateway is down {'gateway': 'gone', 'reason': b'no answer'}"]
 
 
@@ -156,12 +156,12 @@ def test_dns_timeout_is_not_reported_as_no_address(tmp_path):
 def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, misses):
     """Like calls, pings fail over to the next address (RFC 3263 §4.3)."""
     probed, places = (
-        Probed(tmp_path, "pair"),
+        PingedGateway(tmp_path, "pair"),
         (address("192.0.2.60:5060"), address("192.0.2.61:5060")),
     )
     kit = probed.kit
     kit.world.names[b"pair.example.net"] = places
-    (sent_message,) = probed.ask()
+    (sent_message,) = probed.ping()
     again = (kit.answer(sent_message, first) if first else kit.advance(2.1))[-1]
     assert (
         (sent_message.to, again.to),
@@ -181,12 +181,12 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
 
 def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
     probed, places = (
-        Probed(tmp_path, "pair"),
+        PingedGateway(tmp_path, "pair"),
         (*map(address, ("192.0.2.60:5060", "192.0.2.61:5060")),),
     )
     kit = probed.kit
     kit.world.names[b"pair.example.net"] = places
-    (datagram,) = probed.ask()
+    (datagram,) = probed.ping()
     kit.advance(1.5)
     kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are reordered on each lookup
     (again,) = kit.answer(datagram, 503)
@@ -197,9 +197,9 @@ def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
 
 
 def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):
-    assert Probed(tmp_path, "another").ask() == []
-    probed = Probed(tmp_path)
-    (datagram,), worker = probed.ask(), probed.kit.world.worker
+    assert PingedGateway(tmp_path, "another").ping() == []
+    probed = PingedGateway(tmp_path)
+    (datagram,), worker = probed.ping(), probed.kit.world.worker
     worker.features[Gateways] = Gateways(
         {}, worker.features[Gateways].table, worker.features[Gateways].random_float
     )

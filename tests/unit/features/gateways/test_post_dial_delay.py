@@ -36,7 +36,7 @@ def call(kit: PolicyKit, number: str = NUMBER) -> Sent:
     return kit.request("INVITE", number)[-1]
 
 
-def asked(sent: list[Sent]) -> list[tuple[str, str]]:
+def sent_requests(sent: list[Sent]) -> list[tuple[str, str]]:
     return [(datagram.to.hostport.decode(), datagram.line.split()[0]) for datagram in sent]
 
 
@@ -45,9 +45,9 @@ def test_call_that_does_not_ring_in_time_fails_over(tmp_path: Path, options: str
     kit = kit_of(tmp_path, options)
     invite = call(kit)
     kit.answer(invite, 100)
-    assert asked(kit.advance(5.8)) == []
+    assert sent_requests(kit.advance(5.8)) == []
     sent = kit.advance(0.4)
-    assert asked(sent) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
+    assert sent_requests(sent) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
     kit.answer(invite, 487)
     kit.answer(sent[-1], 200)
     assert "'taken': 'south'" in kit.log[-1]
@@ -57,7 +57,7 @@ def test_ringing_call_does_not_fail_over(tmp_path: Path) -> None:
     kit = kit_of(tmp_path)
     invite = call(kit)
     kit.answer(invite, 180)
-    assert asked(kit.advance(60)) == []
+    assert sent_requests(kit.advance(60)) == []
     kit.answer(invite, 200)
     assert "'taken': 'north'" in kit.log[-1]
 
@@ -67,7 +67,7 @@ def test_183_counts_as_ringing_unless_next_after_183(tmp_path: Path, says_nothin
     kit = kit_of(tmp_path, next_after_183=says_nothing)
     kit.answer(call(kit), 183)
     went_on = [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
-    assert asked(kit.advance(6.2)) == (went_on if says_nothing else [])
+    assert sent_requests(kit.advance(6.2)) == (went_on if says_nothing else [])
 
 
 @pytest.mark.parametrize("says_nothing", [False, True])
@@ -77,7 +77,7 @@ def test_failure_after_183_fails_over_only_with_next_after_183(
     kit = kit_of(tmp_path, next_after_183=says_nothing, ringing_within=0)
     invite = call(kit)
     kit.answer(invite, 183)
-    sent = asked(kit.answer(invite, 503))
+    sent = sent_requests(kit.answer(invite, 503))
     assert ((SOUTH, "INVITE") in sent) == says_nothing
 
 
@@ -86,8 +86,8 @@ def test_no_failover_after_180(tmp_path: Path) -> None:
     invite = call(kit)
     kit.answer(invite, 183)
     kit.answer(invite, 180)
-    assert asked(kit.advance(20)) == []
-    assert (SOUTH, "INVITE") not in asked(kit.answer(invite, 503))
+    assert sent_requests(kit.advance(20)) == []
+    assert (SOUTH, "INVITE") not in sent_requests(kit.answer(invite, 503))
 
 
 def test_last_gateway_has_no_ringing_timeout(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_last_gateway_has_no_ringing_timeout(tmp_path: Path) -> None:
     kit.answer(call(kit), 100)
     last = kit.advance(6.2)[-1]
     kit.answer(last, 100)
-    assert SOUTH not in dict(asked(kit.advance(30)))
+    assert SOUTH not in dict(sent_requests(kit.advance(30)))
     kit.answer(last, 200)
     assert "'taken': 'south'" in kit.log[-1]
 
@@ -119,7 +119,7 @@ def test_attempt_is_cancelled_only_if_next_gateway_can_take_the_call(
     kit = kit_of(tmp_path, options, members=members)
     kit.gateway("south", **south)
     kit.answer(call(kit, number), 100)
-    assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")] * goes_on
+    assert sent_requests(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")] * goes_on
 
 
 def test_other_calls_on_next_gateway_do_not_occupy_its_resource(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_other_calls_on_next_gateway_do_not_occupy_its_resource(tmp_path: Path) 
     ]
     kit.gateway("south", calls=1)
     kit.answer(call(kit), 100)
-    assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
+    assert sent_requests(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
 
 
 def test_next_after_183_is_per_gateway_set(tmp_path: Path) -> None:
@@ -142,7 +142,7 @@ def test_next_after_183_is_per_gateway_set(tmp_path: Path) -> None:
     )
     second = kit.answer(call(kit), 503)[-1]
     kit.answer(second, 183)
-    assert [method for _, method in asked(kit.answer(second, 503))] == ["ACK", "500"]
+    assert [method for _, method in sent_requests(kit.answer(second, 503))] == ["ACK", "500"]
 
 
 @pytest.mark.parametrize("says_no", [True, False])
@@ -157,7 +157,7 @@ def test_ringing_timeout_restarts_for_next_gateway(tmp_path: Path, says_no: bool
     kit.answer(second, 100)
     assert {datagram.to.hostport for datagram in kit.advance(5.7)} <= {NORTH.encode()}
     went_on = {(SOUTH, "CANCEL"), ("192.0.2.52:5060", "INVITE")}
-    assert went_on <= {*asked(kit.advance(0.5))}
+    assert went_on <= {*sent_requests(kit.advance(0.5))}
 
 
 def test_ringing_timeout_skips_other_addresses_of_same_gateway(tmp_path):
@@ -165,7 +165,7 @@ def test_ringing_timeout_skips_other_addresses_of_same_gateway(tmp_path):
     kit = kit_of(tmp_path, members=members)
     kit.world.names = {b"north.example": (address(NORTH), address("192.0.2.60:5060"))}
     kit.answer(call(kit), 100)
-    assert asked(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
+    assert sent_requests(kit.advance(6.2)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
 
 
 def test_auth_challenge_does_not_restart_ringing_timeout(tmp_path: Path) -> None:
@@ -175,21 +175,21 @@ def test_auth_challenge_does_not_restart_ringing_timeout(tmp_path: Path) -> None
     first = call(kit)
     kit.advance(1)
     kit.answer(kit.answer(first, 407, headers=challenge())[-1], 100)
-    assert asked(kit.advance(4.8)) == []
-    assert asked(kit.advance(0.4)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
+    assert sent_requests(kit.advance(4.8)) == []
+    assert sent_requests(kit.advance(0.4)) == [(NORTH, "CANCEL"), (SOUTH, "INVITE")]
 
 
 def test_ringing_timeout_does_not_apply_to_message(tmp_path: Path) -> None:
     kit = kit_of(tmp_path)
     (message,) = kit.request("MESSAGE", NUMBER)
     kit.answer(message, 100)
-    assert SOUTH not in dict(asked(kit.advance(6.2)))
+    assert SOUTH not in dict(sent_requests(kit.advance(6.2)))
 
 
 def test_ringing_timeout_fails_over_regardless_of_try_next(tmp_path: Path) -> None:
     kit = kit_of(tmp_path, options=", try_next={503}")
     kit.answer(call(kit), 100)
-    assert (SOUTH, "INVITE") in asked(kit.advance(6.2))
+    assert (SOUTH, "INVITE") in sent_requests(kit.advance(6.2))
 
 
 def test_ringing_timeout_does_not_mark_gateway_down(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from workers.testing.policy_kit import PolicyKit
 
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
 NORTH = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50", "username": "us"}}}}
-WANTED = GatewayRegistration(
+REGISTRATION = GatewayRegistration(
     call_id="reg-1@node1",
     cseq=8,
     attempt=1,
@@ -43,7 +43,7 @@ MESSAGE = (  # the same format in every release
     b'["reg-1@node1",8,"north",1,"sip:provider.example","sip:192.0.2.50",'
     b'"sip:us@provider.example","","","",300,"","us","secret"]'
 )
-ASKING = {"WWW-Authenticate": 'Digest realm="provider.example", nonce="n1", qop="auth"'}
+CHALLENGE = {"WWW-Authenticate": 'Digest realm="provider.example", nonce="n1", qop="auth"'}
 
 
 class Carrier:
@@ -56,15 +56,15 @@ class Carrier:
         self.table = self.kit.world.worker.features[Gateways].table
         self.row = self.table.find_row(b"north")
 
-    def register(self, cseq: int = WANTED.cseq, attempt: int = 1, **more: object) -> Sent:
-        expected = WANTED._replace(cseq=cseq, attempt=attempt, entry=WANTED.entry._replace(**more))
+    def register(self, cseq: int = REGISTRATION.cseq, attempt: int = 1, **more: object) -> Sent:
+        expected = REGISTRATION._replace(cseq=cseq, attempt=attempt, entry=REGISTRATION.entry._replace(**more))
         assert GatewayRegistration.decode(expected.encoded_message) == expected
         self.table.write_u32(self.row, REGISTER_CSEQ_FIELD, expected.cseq)
         TrunkRegistration(self.kit.world.worker, expected).send_register()
         (sent,) = self.kit.world.collect()
         return sent
 
-    def answer(self, sent: Sent, status: int, **headers: str) -> list[Sent]:
+    def respond(self, sent: Sent, status: int, **headers: str) -> list[Sent]:
         lines = {name.replace("_", "-"): value for name, value in headers.items()}
         return self.kit.answer(sent, status, headers={"Contact": "<sip:x@192.0.2.9>"} | lines)
 
@@ -85,18 +85,18 @@ def carrier(tmp_path: Path) -> Carrier:
     return Carrier(tmp_path)
 
 
-def ours(seconds: int, port: int = 5060) -> str:
+def our_contact(seconds: int, port: int = 5060) -> str:
     return f"<sip:us@192.0.2.100:{port}>;expires={seconds}"
 
 
 def test_timekeeper_registration_message_format_is_unchanged() -> None:
-    assert WANTED.encoded_message == MESSAGE
+    assert REGISTRATION.encoded_message == MESSAGE
 
 
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
 def test_which_setting_changes_create_a_different_binding(part: str) -> None:
-    other = WANTED._replace(entry=WANTED.entry._replace(**{part: "sip:x@other.example"}))
-    assert (other.registrar_aor_and_contact == WANTED.registrar_aor_and_contact) == (
+    other = REGISTRATION._replace(entry=REGISTRATION.entry._replace(**{part: "sip:x@other.example"}))
+    assert (other.registrar_aor_and_contact == REGISTRATION.registrar_aor_and_contact) == (
         part == "password"
     )
 
@@ -104,7 +104,7 @@ def test_which_setting_changes_create_a_different_binding(part: str) -> None:
 def test_gateway_may_be_removed_while_register_is_pending(carrier: Carrier) -> None:
     sent, worker = carrier.register(), carrier.kit.world.worker
     worker.features[Gateways] = Gateways({}, carrier.table, worker.features[Gateways].random_float)
-    assert (carrier.answer(sent, 200), carrier.kit.log) == ([], [])
+    assert (carrier.respond(sent, 200), carrier.kit.log) == ([], [])
 
 
 def test_register_targets_account_domain_via_gateway(carrier: Carrier) -> None:
@@ -130,15 +130,15 @@ def test_third_party_registration_with_contact_parameters(carrier: Carrier) -> N
 
 def test_challenge_is_retried_once_and_again_for_stale_nonce(carrier: Carrier) -> None:
     first = carrier.register()
-    carrier.answer(first, 100)
-    (second,) = carrier.answer(first, 401, **ASKING)
+    carrier.respond(first, 100)
+    (second,) = carrier.respond(first, 401, **CHALLENGE)
     assert second.message.cseq == 9
     assert second.message.branch != first.message.branch
     assert 'uri="sip:provider.example"' in (second.header("Authorization") or "")
     assert carrier.state == "AUTHENTICATING"
-    stale = {"WWW-Authenticate": ASKING["WWW-Authenticate"].replace("n1", "n2") + ", stale=true"}
-    (third,) = carrier.answer(second, 401, **stale)
-    assert not carrier.answer(third, 401, **ASKING)
+    stale = {"WWW-Authenticate": CHALLENGE["WWW-Authenticate"].replace("n1", "n2") + ", stale=true"}
+    (third,) = carrier.respond(second, 401, **stale)
+    assert not carrier.respond(third, 401, **CHALLENGE)
     assert carrier.state == "WRONG_CREDENTIALS"
     said = {"gateway": "north", "status": 401, "times": 1}
     assert carrier.kit.log == [f"registration at gateway failed {said}"]
@@ -147,11 +147,11 @@ def test_challenge_is_retried_once_and_again_for_stale_nonce(carrier: Carrier) -
 def test_failures_are_logged_with_backoff_and_keep_current_expiry(
     carrier: Carrier,
 ) -> None:
-    carrier.answer(carrier.register(), 200, Contact=ours(60))
+    carrier.respond(carrier.register(), 200, Contact=our_contact(60))
     heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
     carrier.kit.advance(10)
     for attempt in (3, 10):
-        carrier.answer(carrier.register(8 * attempt, attempt), 300, Min_Expires="660")
+        carrier.respond(carrier.register(8 * attempt, attempt), 300, Min_Expires="660")
         assert (carrier.state, carrier.seconds) == ("REGISTRAR_ERROR", 50)
     assert carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD) == heard_ms
     said = {"gateway": "north", "status": 300, "times": 10}
@@ -159,12 +159,12 @@ def test_failures_are_logged_with_backoff_and_keep_current_expiry(
 
 
 def test_423_is_retried_with_min_expires(carrier: Carrier) -> None:
-    (second,) = carrier.answer(carrier.register(), 401, **ASKING)
-    (third,) = carrier.answer(second, 423, Min_Expires="660")
+    (second,) = carrier.respond(carrier.register(), 401, **CHALLENGE)
+    (third,) = carrier.respond(second, 423, Min_Expires="660")
     assert third.header("Expires") == "660"
     assert "nc=00000002" in (third.header("Authorization") or "")
     # no expires: the requested time applies
-    carrier.answer(third, 202, Contact="<sip:us@192.0.2.100>")
+    carrier.respond(third, 202, Contact="<sip:us@192.0.2.100>")
     assert (carrier.state, carrier.seconds) == ("REGISTERED", 660)
 
 
@@ -174,7 +174,7 @@ def test_423_is_retried_with_min_expires(carrier: Carrier) -> None:
 )
 def test_rejected_register_sets_error_state(carrier: Carrier, status: int, state: str) -> None:
     """A challenge also counts as a rejection when no credentials are configured."""
-    assert not carrier.answer(carrier.register(username=""), status, **ASKING)
+    assert not carrier.respond(carrier.register(username=""), status, **CHALLENGE)
     assert carrier.state == state
 
 
@@ -184,7 +184,7 @@ def test_423_without_larger_min_expires_is_an_error(
 ) -> None:
     """A 423 to an unregister request is not retried either."""
     lines = {"Min-Expires": least} if least else {}
-    assert not carrier.answer(carrier.register(register=seconds), 423, **lines)
+    assert not carrier.respond(carrier.register(register=seconds), 423, **lines)
     assert carrier.state == "REGISTRAR_ERROR"
 
 
@@ -193,7 +193,7 @@ def test_endless_423_responses_stop_after_eight_requests(carrier: Carrier) -> No
     sent, numbers = [carrier.register()], []
     while sent:
         numbers.append(sent[0].message.cseq)
-        sent = carrier.answer(sent[0], 423, Min_Expires=str(1_000 * len(numbers)))
+        sent = carrier.respond(sent[0], 423, Min_Expires=str(1_000 * len(numbers)))
     assert numbers == [*range(8, 16)]
     assert carrier.state == "REGISTRAR_ERROR"
 
@@ -202,7 +202,7 @@ def test_register_counts_as_health_check_and_uses_gateway_listener(carrier: Carr
     carrier.table.write_u32(carrier.row, CONSECUTIVE_TIMEOUTS_FIELD, 2)
     sent = carrier.register(socket=LISTENERS[1])
     assert sent.listener == 1
-    carrier.answer(sent, 200, Contact="<sip:us@192.0.2.77>;expires=3500, " + ours(60, 5070))
+    carrier.respond(sent, 200, Contact="<sip:us@192.0.2.77>;expires=3500, " + our_contact(60, 5070))
     assert (carrier.table.read_u32(carrier.row, CONSECUTIVE_TIMEOUTS_FIELD), carrier.seconds) == (
         0,
         60,
@@ -212,7 +212,7 @@ def test_register_counts_as_health_check_and_uses_gateway_listener(carrier: Carr
 
 
 def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
-    carrier.answer(carrier.register(), 200, Contact=ours(0))
+    carrier.respond(carrier.register(), 200, Contact=our_contact(0))
     assert carrier.state == "REGISTRAR_ERROR"
     said = {"gateway": "north", "status": 200, "times": 1}
     assert carrier.kit.log == [f"registration at gateway failed {said}"]
@@ -223,11 +223,11 @@ def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
     [("sip:192.0.2.50", "REGISTER_TIMEOUT"), ("sip:gone.example.net", "INTERNAL_ERROR")],
 )
 def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, state: str) -> None:
-    carrier.table.write_u32(carrier.row, REGISTER_CSEQ_FIELD, WANTED.cseq)
-    expected = WANTED._replace(entry=WANTED.entry._replace(uri=uri))
+    carrier.table.write_u32(carrier.row, REGISTER_CSEQ_FIELD, REGISTRATION.cseq)
+    expected = REGISTRATION._replace(entry=REGISTRATION.entry._replace(uri=uri))
     TrunkRegistration(carrier.kit.world.worker, expected).send_register()
     for sent in carrier.kit.world.collect():
-        carrier.answer(sent, 100)
+        carrier.respond(sent, 100)
     carrier.kit.advance(40)
     assert carrier.state == state
 
@@ -242,20 +242,20 @@ def test_attempts_rotate_addresses_and_credentials_go_to_challenger(
     sent = [carrier.register(8 * attempt, attempt, uri=uri) for attempt in (1, 2, 3)]
     assert [each.to for each in sent] == [one, other, one]
     names[b"pair.example.net"] = (other, one)
-    assert [each.to for each in carrier.answer(sent[2], 401, **ASKING)] == [one]
+    assert [each.to for each in carrier.respond(sent[2], 401, **CHALLENGE)] == [one]
 
 
 def test_unregister_is_authenticated_like_register(carrier: Carrier) -> None:
     first = carrier.register(register=0)
     assert (first.header("Expires"), carrier.state) == ("0", "UNREGISTERING")
-    (second,) = carrier.answer(first, 401, **ASKING)
+    (second,) = carrier.respond(first, 401, **CHALLENGE)
     assert carrier.state == "AUTHENTICATING_UNREGISTER"
-    carrier.answer(second, 200)
+    carrier.respond(second, 200)
     assert carrier.state == "NOT_REGISTERED"
 
 
 def test_response_to_earlier_register_is_ignored(carrier: Carrier) -> None:
     first = carrier.register()
     carrier.register(cseq=16)
-    carrier.answer(first, 403)
+    carrier.respond(first, 403)
     assert carrier.state == "REGISTERING"

@@ -37,11 +37,11 @@ CARRIERS = {
         },
     }
 }
-Make = Callable[..., PolicyKit]
+KitFactory = Callable[..., PolicyKit]
 
 
 @pytest.fixture
-def make(tmp_path: Path) -> Make:
+def make(tmp_path: Path) -> KitFactory:
     def made(body: str, gateways: Any = CARRIERS, **options: Any) -> PolicyKit:
         return with_policy(tmp_path, body, gateways=gateways, **options)
 
@@ -49,7 +49,7 @@ def make(tmp_path: Path) -> Make:
 
 
 @pytest.fixture
-def kit(make: Make) -> PolicyKit:
+def kit(make: KitFactory) -> PolicyKit:
     return make(
         """
         way = await request.relay_to("carriers")
@@ -72,7 +72,7 @@ def is_invite(sent: Sent) -> bool:
     return sent.line.startswith("INVITE")
 
 
-def way(kit: PolicyKit) -> str:
+def logged_result(kit: PolicyKit) -> str:
     return [line for line in kit.log if line.startswith("way ")][-1]
 
 
@@ -80,7 +80,7 @@ def test_first_gateway_gets_number_unchanged(kit: PolicyKit) -> None:
     invite = call(kit)
     assert str(invite) == "192.0.2.50:5060 INVITE sip:+4930@192.0.2.50"
     kit.answer(invite, 200)
-    assert way(kit) == "way {'status': 200, 'taken': 'north', 'tried': 1}"
+    assert logged_result(kit) == "way {'status': 200, 'taken': 'north', 'tried': 1}"
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_timeout_and_503_fail_over_and_result_names_gateway(kit: PolicyKit) -> N
     (third,) = [datagram for datagram in kit.answer(second, 503) if is_invite(datagram)]
     assert third.to.host == b"192.0.2.52"
     kit.answer(third, 200)
-    assert way(kit) == "way {'status': 200, 'taken': 'spare', 'tried': 3}"
+    assert logged_result(kit) == "way {'status': 200, 'taken': 'spare', 'tried': 3}"
 
 
 def test_only_gateway_failure_statuses_cause_failover(kit: PolicyKit) -> None:
@@ -109,13 +109,13 @@ def test_only_gateway_failure_statuses_cause_failover(kit: PolicyKit) -> None:
     assert led_on == [408, 500, 502, 504]
 
 
-def test_result_reports_status_of_request_that_could_not_be_sent(make: Make) -> None:
+def test_result_reports_status_of_request_that_could_not_be_sent(make: KitFactory) -> None:
     kit = make('request.log("way", status=(await request.relay_to("carriers")).status)')
     kit.request("INVITE", "sip:1@example.com", headers={"Proxy-Require": "telepathy"})
-    assert way(kit).endswith("'status': 420}")
+    assert logged_result(kit).endswith("'status': 420}")
 
 
-def test_policy_limits_number_of_attempts_and_response_timeout(make: Make) -> None:
+def test_policy_limits_number_of_attempts_and_response_timeout(make: KitFactory) -> None:
     kit = make('await request.relay_to("carriers", at_most=2, silence=1)')
     assert call(kit).to.host == b"192.0.2.50"
     second = [sent_message for sent_message in kit.advance(1.1) if is_invite(sent_message)][-1]
@@ -135,15 +135,15 @@ def test_no_failover_after_caller_cancels(kit: PolicyKit) -> None:
     call(kit)
     kit.hang_up()
     assert {datagram.to.host for datagram in kit.advance(40)} == {b"192.0.2.50", b"192.0.2.1"}
-    assert way(kit) == "way {'status': 487, 'taken': 'nobody', 'tried': 1}"
+    assert logged_result(kit) == "way {'status': 487, 'taken': 'nobody', 'tried': 1}"
 
 
-def test_no_gateway_is_tried_after_final_response(make: Make) -> None:
+def test_no_gateway_is_tried_after_final_response(make: KitFactory) -> None:
     kit = make(
         'request.reply(403)\nrequest.log("way", n=(await request.relay_to("carriers")).tried)'
     )
     kit.request("INVITE", "sip:1@example.com")
-    assert way(kit).endswith("'n': []}")
+    assert logged_result(kit).endswith("'n': []}")
 
 
 @pytest.mark.parametrize(("capacity", "host"), [(0, b"192.0.2.51"), (3, b"192.0.2.50")])
@@ -163,7 +163,7 @@ def test_full_gateway_is_skipped_until_a_call_ends(kit: PolicyKit) -> None:
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make: Make) -> None:
+def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make: KitFactory) -> None:
     members = {f"g{n}": {"uri": f"sip:192.0.2.5{n}", "calls": 10} for n in range(2)}
     free = {"carriers": {"order": "free", "members": members}}
     kit = make('await request.relay_to("carriers")', free)
@@ -176,7 +176,7 @@ def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make: Make) ->
     assert call(kit).to.host == third.to.host
 
 
-def test_resource_is_selected_and_counted_separately(make: Make) -> None:
+def test_resource_is_selected_and_counted_separately(make: KitFactory) -> None:
     kit = make('await request.relay_to("carriers", resource=request.uri.user)')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     resources = {"south": "conf=1;pstn=1", "spare": "conf=1"}
@@ -218,7 +218,7 @@ def test_resource_is_selected_and_counted_separately(make: Make) -> None:
 @pytest.mark.parametrize(
     ("what", "taken"), [("fails", [0, 0, 1, 1]), ("is late", [1, 1, 0, 0]), ("rests", [0, 0, 1, 1])]
 )
-def test_gateway_that_did_not_get_the_call_releases_its_channels(make: Make, what, taken) -> None:
+def test_gateway_that_did_not_get_the_call_releases_its_channels(make: KitFactory, what, taken) -> None:
     kit = make('await request.relay_to("carriers", resource="conf")')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     more = {"resource": "conf=1", "per_second": 1}
@@ -235,7 +235,7 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(make: Make, wha
     assert [calls_on(kit, name) for name in places] == taken
 
 
-def test_least_loaded_order_is_computed_per_resource(make: Make) -> None:
+def test_least_loaded_order_is_computed_per_resource(make: KitFactory) -> None:
     members = {name: {"uri": f"sip:192.0.2.5{name}"} for name in "12"}
     body = 'await request.relay_to("all", resource=request.uri.user.decode().strip("-"))'
     kit = make(body, {"all": {"order": "free", "members": members}})
@@ -267,7 +267,7 @@ def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> No
     ]
 
 
-def test_table_set_uses_response_timeout_of_its_section(make: Make) -> None:
+def test_table_set_uses_response_timeout_of_its_section(make: KitFactory) -> None:
     tables = {"out": {"table": "dispatcher", "silence": 1}}
     kit = make('await request.relay_to("out:1")', {**CARRIERS, **tables})
     gateways = kit.world.worker.features.get(Gateways)
@@ -282,11 +282,11 @@ def test_late_2xx_counts_for_its_gateway_even_if_full(kit: PolicyKit) -> None:
     assert (late.to.host, second.to.host) == (b"192.0.2.50", b"192.0.2.51")
     assert [call(kit).to.host for _ in range(2)] == [b"192.0.2.50"] * 2
     kit.answer(late, 200)
-    assert way(kit) == "way {'status': 200, 'taken': 'north', 'tried': 2}"
+    assert logged_result(kit) == "way {'status': 200, 'taken': 'north', 'tried': 2}"
     assert [calls_on(kit, name) for name in ("north", "south")] == [3, 0]
 
 
-def test_all_gateways_full_yields_503_with_retry_after(make: Make) -> None:
+def test_all_gateways_full_yields_503_with_retry_after(make: KitFactory) -> None:
     members = {"north": {"uri": "sip:192.0.2.50", "calls": 1}}
     kit = make('await request.relay_to("one")', {"one": {"members": members}})
     kit.gateway("north", calls=1)
@@ -300,7 +300,7 @@ def test_all_gateways_full_yields_503_with_retry_after(make: Make) -> None:
     assert kit.count("sipherd:refusals_no_gateway") == 1
 
 
-def test_policy_can_fall_back_to_another_set_when_first_is_full(make: Make) -> None:
+def test_policy_can_fall_back_to_another_set_when_first_is_full(make: KitFactory) -> None:
     kit = make(
         """
         way = await request.relay_to("one")
@@ -323,7 +323,7 @@ def gateway_counter(kit: PolicyKit, name: str, number: int) -> int:
     return gateways.table.read_counter(row, number)
 
 
-def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make: Make) -> None:
+def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make: KitFactory) -> None:
     members = {
         "north": {"uri": "sip:192.0.2.50", "calls": 5, "per_second": 1},
         "south": {"uri": "sip:192.0.2.51", "per_second": 1},  # a separate limit
@@ -364,7 +364,7 @@ def test_cancelled_calls_do_not_mark_gateway_down(kit: PolicyKit) -> None:
     ],
 )
 def test_policy_sets_gateway_timeouts(
-    make: Make, limits: str, after: float, then: list[str]
+    make: KitFactory, limits: str, after: float, then: list[str]
 ) -> None:
     kit = make(f'await request.relay_to("carriers", {limits})')
     first = call(kit)
@@ -467,7 +467,7 @@ def test_retry_after_in_480_does_not_pause_gateway(kit: PolicyKit) -> None:
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_gateway_is_called_from_its_configured_listener(make: Make) -> None:
+def test_gateway_is_called_from_its_configured_listener(make: KitFactory) -> None:
     listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
     member = {"uri": "sip:192.0.2.50", "listener": listeners[1]}
     sets = {"carriers": {"members": {"north": member}}}
@@ -476,7 +476,7 @@ def test_gateway_is_called_from_its_configured_listener(make: Make) -> None:
 
 
 @pytest.mark.parametrize("key", ["request.uri.user", "request.uri.user.decode()"])
-def test_same_key_selects_same_gateway_and_keeps_request_uri(make: Make, key: str) -> None:
+def test_same_key_selects_same_gateway_and_keeps_request_uri(make: KitFactory, key: str) -> None:
     members = {f"r{n}": {"uri": f"sip:192.0.2.{n}"} for n in range(10, 20)}
     kit = make(
         f'await request.relay_to("registrars", key={key})',
@@ -496,7 +496,7 @@ def test_same_key_selects_same_gateway_and_keeps_request_uri(make: Make, key: st
     assert len({each.partition(" ")[0] for each in seen.values()}) > 1
 
 
-def test_request_from_gateway_is_identified_by_source_address(make: Make) -> None:
+def test_request_from_gateway_is_identified_by_source_address(make: KitFactory) -> None:
     kit = make("request.reply(200, request.gateway.name if request.gateway else 'stranger')")
     for source, name in (("192.0.2.51:9999", "south"), ("192.0.2.99:5060", "stranger")):
         (answer,) = kit.request("OPTIONS", "sip:example.com", source=source)
@@ -512,7 +512,7 @@ BEHIND = """
     """
 
 
-def test_in_dialog_request_follows_route_set(make: Make) -> None:
+def test_in_dialog_request_follows_route_set(make: KitFactory) -> None:
     kit = make(BEHIND, {"registrars": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
     invite = call(kit)
     (answer,) = kit.answer(invite, 200)
@@ -523,7 +523,7 @@ def test_in_dialog_request_follows_route_set(make: Make) -> None:
 
 
 @pytest.mark.parametrize("limit", ["silence", "timeout"])
-def test_result_reports_response_to_in_dialog_request(make: Make, limit: str) -> None:
+def test_result_reports_response_to_in_dialog_request(make: KitFactory, limit: str) -> None:
     kit = make(
         f"""
         request.record_route()
@@ -555,13 +555,13 @@ def test_in_dialog_request_for_unknown_dialog_gets_481(kit: PolicyKit) -> None:
         """
     )
     assert refused.message.status == 481
-    assert way(kit) == "way {'status': 481, 'taken': 'nobody', 'tried': 0}"
+    assert logged_result(kit) == "way {'status': 481, 'taken': 'nobody', 'tried': 0}"
 
 
 @pytest.mark.parametrize(
     ("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500), ("carriers:2", 500)]
 )
-def test_group_missing_from_its_table_is_empty(make: Make, name: str, status: int) -> None:
+def test_group_missing_from_its_table_is_empty(make: KitFactory, name: str, status: int) -> None:
     kit = make(
         f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}, **CARRIERS}
     )

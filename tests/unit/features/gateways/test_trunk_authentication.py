@@ -33,7 +33,7 @@ from workers.testing import policy_kit
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
-INSISTENT = """
+RETARGETING_POLICY = """
 from proxy.registrar.lookup import target_for
 
 async def on_request(request):
@@ -265,7 +265,7 @@ def test_credentials_go_only_to_their_gateway_when_policy_retargets(
     tmp_path: Path, elsewhere: str, user: bytes | None
 ) -> None:
     """The policy retargets an in-dialog request after the gateway has rejected it."""
-    kit = trunk_kit(tmp_path, INSISTENT.format(elsewhere))
+    kit = trunk_kit(tmp_path, RETARGETING_POLICY.format(elsewhere))
     (bye,) = kit.follow_up(answered_call(kit), "BYE")
     (moved,) = kit.answer(bye, 403)
     assert moved.to.host == elsewhere.encode()
@@ -316,7 +316,7 @@ def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit
     ],
 )
 def test_intermediate_hop_added_by_policy_gets_no_credentials(tmp_path: Path, astray: str) -> None:
-    kit = trunk_kit(tmp_path, INSISTENT.replace('[target_for(b"sip:other@{}")]', astray))
+    kit = trunk_kit(tmp_path, RETARGETING_POLICY.replace('[target_for(b"sip:other@{}")]', astray))
     kit.register("sip:eve@example.com", "sip:+4930@192.0.2.50", source="192.0.2.70:5060")
     kit.register("sip:zoe@example.com", "sip:+4930@192.0.2.50", path="<sip:192.0.2.70;lr>")
     (bye,) = kit.follow_up(answered_call(kit), "BYE")

@@ -32,7 +32,7 @@ CALLED = b"sip:bob@example.com"
 PHONE_ADDRESSES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
 
 
-def homes(own: bytes, others: dict[int, bytes]) -> HomeNodeRouter:
+def home_router(own: bytes, others: dict[int, bytes]) -> HomeNodeRouter:
     return HomeNodeRouter(Signer(b"s" * 32), own, others)
 
 
@@ -64,7 +64,7 @@ def phones(directory: Path, *registered: tuple[int, int]) -> list[Target]:
 def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     targets = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
-    here = homes(BERLIN, {2: MUNICH, 3: MUNICH})
+    here = home_router(BERLIN, {2: MUNICH, 3: MUNICH})
     away, near = here.select_contacts(asked, CALLED, targets)
     assert (away.uri, away.q, away.response_timeout) == (CALLED, 900, 2.0)
     assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
@@ -83,7 +83,7 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     binding = Binding(b"sip:bob@10.0.0.1")
     binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
-    here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
+    here, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
     assert here.remote_target_after_push(invite(), CALLED, phone) is None, (
         "it is not a push notification client"
@@ -94,13 +94,13 @@ def test_remote_contact_keeps_its_lowered_priority(tmp_path):
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
     asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
-    (away,) = homes(BERLIN, {2: MUNICH}).select_contacts(asked, CALLED, phones(tmp_path, (2, 1)))
-    munich = homes(MUNICH, {1: BERLIN})
+    (away,) = home_router(BERLIN, {2: MUNICH}).select_contacts(asked, CALLED, phones(tmp_path, (2, 1)))
+    munich = home_router(MUNICH, {1: BERLIN})
     assert munich.is_from_peer(invite(route=away.path))
     assert munich.is_from_peer(invite(route=b"<sip:192.0.2.7;lr>, " + away.path))
     assert not munich.is_from_peer(invite(b"another", away.path))
     assert not munich.is_from_peer(parse(invite(route=away.path).data.replace(b"tag=a", b"tag=b")))
-    assert not homes(BERLIN, {2: MUNICH}).is_from_peer(invite(route=away.path))
+    assert not home_router(BERLIN, {2: MUNICH}).is_from_peer(invite(route=away.path))
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
         found += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
     worker.features[HomeNodeRouter], worker.flow_tables = (
-        homes(BERLIN, {2: MUNICH}),
+        home_router(BERLIN, {2: MUNICH}),
         FlowTables([FlowTable.create(0, 7)]),
     )
     assert [phone.origin for phone in filter_reachable_bindings(worker, found)] == [2]
@@ -152,7 +152,7 @@ def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path,
     assert len(reachable_targets(worker, asked, CALLED, [phone])) == count
 
 
-async def refusing(request) -> None:
+async def rejecting_policy(request) -> None:
     """A home node policy that saves registrations and rejects everything else."""
     if request.method == "REGISTER":
         request.save()
@@ -160,7 +160,7 @@ async def refusing(request) -> None:
         request.reply(403)
 
 
-async def telling(request) -> None:
+async def messaging_policy(request) -> None:
     """A policy that sends a MESSAGE of its own."""
     await request.send_request("MESSAGE", "sip:bob@example.com", body="Hello")
 
@@ -168,7 +168,7 @@ async def telling(request) -> None:
 def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, World, ScriptedPhone]:
     """Return node Berlin running `policy`, node Munich, and bob's phone registered at Munich."""
     nodes = []
-    for number, (own, script) in enumerate(((BERLIN, policy), (MUNICH, refusing)), 1):
+    for number, (own, script) in enumerate(((BERLIN, policy), (MUNICH, rejecting_policy)), 1):
         directory = folder_of_all / str(number)
         directory.mkdir()
         push = PushRules((b"apns",), 604_800)
@@ -187,7 +187,7 @@ def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, Wor
 
 
 def test_locally_generated_message_is_routed_via_home_node(tmp_path):
-    berlin, munich, bob = two_homes(tmp_path, telling)
+    berlin, munich, bob = two_homes(tmp_path, messaging_policy)
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     (message,) = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
     assert str(message) == "198.51.100.1:5060 MESSAGE sip:bob@example.com"
@@ -196,7 +196,7 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
 
 
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
-    berlin, _, _ = two_homes(tmp_path, telling)
+    berlin, _, _ = two_homes(tmp_path, messaging_policy)
     berlin.worker.features[HomeNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
     payload, stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")
     (desk,), (mobile,) = decode(payload), decode(payload)

@@ -15,7 +15,7 @@ SDP = "Content-Type: application/sdp"
 NO_MUSIC = "no music: the engine cannot play it"
 
 
-def stage_with(tmp_path, music: str) -> tuple[MediaProxy, list[object]]:
+def parking_proxy(tmp_path, music: str) -> tuple[MediaProxy, list[object]]:
     """Return a `MediaProxy` that parks calls, and the list that collects its log warnings."""
     stage, told = MediaProxy(tmp_path, with_registrar(parking_slots)), []
     worker = stage.world.worker
@@ -38,7 +38,7 @@ def park(stage: MediaProxy, name: str) -> None:
 
 
 def test_music_starts_once_caller_is_parked(tmp_path):
-    stage, warned = stage_with(tmp_path, "/music.wav")
+    stage, warned = parking_proxy(tmp_path, "/music.wav")
     park(stage, "carrier")
     kinds = [each.partition(" ")[0] for each in stage.relay.pop_commands()]
     assert kinds == ["offer", "answer", "play"]
@@ -49,7 +49,7 @@ def test_music_starts_once_caller_is_parked(tmp_path):
 
 
 def test_music_stops_when_call_is_retrieved(tmp_path):
-    stage, _ = stage_with(tmp_path, "/music.wav")
+    stage, _ = parking_proxy(tmp_path, "/music.wav")
     carrier, desk = stage.phone("carrier", "198.51.100.7:5060"), stage.phone("desk", 1)
     for phone in (carrier, desk):
         stage.send(
@@ -65,7 +65,7 @@ def test_music_stops_when_call_is_retrieved(tmp_path):
 
 
 def test_caller_parked_by_transfer_hears_music(tmp_path):
-    call = Call(stage := stage_with(tmp_path, "/music.wav")[0])
+    call = Call(stage := parking_proxy(tmp_path, "/music.wav")[0])
     call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
     stage.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
     stage.wait(0)
@@ -85,7 +85,7 @@ def test_parked_call_keeps_relay_options_of_policy(tmp_path):
 
 
 def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
-    call = Call(stage := stage_with(tmp_path, "")[0])
+    call = Call(stage := parking_proxy(tmp_path, "")[0])
     (
         call.request(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", is_initial=True),
         call.ack(),
@@ -96,7 +96,7 @@ def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
 
 
 def test_playback_failure_is_logged_once_per_relay(tmp_path):
-    stage, warned = stage_with(tmp_path, "/music.wav")
+    stage, warned = parking_proxy(tmp_path, "/music.wav")
     stage.relay.can_play_media = False
     for name in ("one", "two"):
         park(stage, name)
@@ -127,7 +127,7 @@ def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
 
 
 def test_without_music_parked_caller_is_on_hold(tmp_path):
-    stage, _ = stage_with(tmp_path, "")
+    stage, _ = parking_proxy(tmp_path, "")
     caller = stage.phone("carrier", "198.51.100.7:5060")
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     assert b"a=inactive" in caller.final_response("").body
@@ -192,7 +192,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
 
 def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     """For a parked call the server sends the OPTIONS to itself."""
-    stage, _ = stage_with(tmp_path, "/music.wav")
+    stage, _ = parking_proxy(tmp_path, "/music.wav")
     caller, bridge_manager = stage.phone("carrier", "198.51.100.7:5060"), stage.world.bridge_manager
     stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     stage.send(caller, caller.ack(caller.final_response("")))

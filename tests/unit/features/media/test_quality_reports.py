@@ -30,7 +30,7 @@ SPACED = (
     "DialogID: {call};to-tag={to};from-tag={of}\r\n"
 )
 DENSE = SPACED.replace(": ", ":").replace("QualityEst:MOSLQ=3.9 MOSCQ=3.8\r\n", "")
-FOUND = {"lost_percent": 2.5, "jitter_ms": 7.0, "mos": 3.9}
+METRICS = {"lost_percent": 2.5, "jitter_ms": 7.0, "mos": 3.9}
 
 
 class Call:
@@ -79,10 +79,10 @@ def test_each_party_reports_quality_of_the_other(call):
     answer = call.alice.received[-1]
     assert answer.named(b"Expires") == [b"300"]
     assert len(answer.named(b"SIP-ETag")) == 1
-    assert call.media == {"callee": FOUND}
+    assert call.media == {"callee": METRICS}
     assert call.report(call.bob, DENSE.replace("2.5", "0.0")) == 200
     heard = {"lost_percent": 0.0, "jitter_ms": 7.0}
-    assert call.media == {"callee": FOUND, "caller": heard}
+    assert call.media == {"callee": METRICS, "caller": heard}
 
 
 def test_report_does_not_change_cdr_already_written(call):
@@ -104,7 +104,7 @@ def test_report_does_not_change_cdr_already_written(call):
 def test_report_with_swapped_tags_is_accepted(call):
     swapped = SPACED.replace("{to}", "{x}").replace("{of}", "{to}").replace("{x}", "{of}")
     assert call.report(call.bob, swapped) == 200
-    assert call.media == {"caller": FOUND}
+    assert call.media == {"caller": METRICS}
 
 
 def test_metric_marked_unavailable_is_omitted(call):
@@ -115,14 +115,14 @@ def test_metric_marked_unavailable_is_omitted(call):
         "RemoteMetrics:\r\nPacketLoss: NLR", "X"
     )
     assert call.report(call.alice, best) == 200
-    assert call.media == {"callee": FOUND | {"mos": 5.0}}
+    assert call.media == {"callee": METRICS | {"mos": 5.0}}
     assert call.report(call.alice, SPACED.replace("MOSLQ=3.9", "MOSLQ=1.0")) == 200
-    assert call.media == {"callee": FOUND | {"mos": 1.0}}
+    assert call.media == {"callee": METRICS | {"mos": 1.0}}
 
 
 def test_reporter_is_matched_by_any_alias_of_its_domain(call):
     assert call.report(call.alice, SPACED, **{"from": "<sips:alice@192.0.2.100>;tag=1"}) == 200
-    assert call.media == {"callee": FOUND}
+    assert call.media == {"callee": METRICS}
 
 
 def test_snom_report_with_to_tag_of_challenge_is_accepted(call):
@@ -159,7 +159,7 @@ def test_report_may_use_topology_hidden_call_id(call):
         "{call}", external_call_id(call.world.worker.signer, b"th", b"alice-1", b"tag").decode()
     )
     assert call.report(call.bob, text) == 200
-    assert call.media == {"caller": FOUND}
+    assert call.media == {"caller": METRICS}
 
 
 def test_report_may_use_topology_hidden_tag(call):
@@ -168,7 +168,7 @@ def test_report_may_use_topology_hidden_tag(call):
     shown = external_tag(call.world.worker.signer, hidden, TO_CALLER, own)
     assert shown != own
     assert call.report(call.bob, SPACED.replace("{of}", shown.decode())) == 200
-    assert call.media == {"caller": FOUND}
+    assert call.media == {"caller": METRICS}
 
 
 def test_phone_reports_are_merged_with_relay_statistics():

@@ -12,8 +12,8 @@ from tests.support.calls.world import address
 from tests.support.features.fake_media_relay import FakeRelay, MediaProxy, anchoring, sdp
 from tests.support.features.media_call import Call
 
-SAFE = sdp(4000).replace("RTP/AVP", "RTP/SAVP")
-FAX = sdp(5002).replace("m=audio 5002 RTP/AVP 0", "m=image 5002 udptl t38")
+SRTP_SDP = sdp(4000).replace("RTP/AVP", "RTP/SAVP")
+T38_SDP = sdp(5002).replace("m=audio 5002 RTP/AVP 0", "m=image 5002 udptl t38")
 
 
 @pytest.fixture
@@ -198,25 +198,25 @@ def test_callee_is_offered_codecs_named_by_policy(tmp_path):
 
 
 def test_rejected_t38_offer_preserves_srtp_keys(tmp_path):
-    call = Call(MediaProxy(tmp_path), SAFE)
+    call = Call(MediaProxy(tmp_path), SRTP_SDP)
     call.set_up()
     (voice,) = call.relay.calls
-    call.request(call.bob, "INVITE", FAX)
+    call.request(call.bob, "INVITE", T38_SDP)
     call.reply(call.alice, 488, "INVITE")
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     assert call.relay.pop_commands() == ["offer bob alice2 5002", "delete"]
     assert call.relay.calls == {voice}
-    call.request(call.bob, "INVITE", FAX)
-    assert call.reply(call.alice, 200, "INVITE", FAX) == 15002
+    call.request(call.bob, "INVITE", T38_SDP)
+    assert call.reply(call.alice, 200, "INVITE", T38_SDP) == 15002
     assert len(call.relay.calls) == 1
     assert voice not in call.relay.calls
 
 
 def test_accepted_t38_survives_cleanup_of_previous_rejected_one(tmp_path):
-    call = Call(MediaProxy(tmp_path), SAFE)
+    call = Call(MediaProxy(tmp_path), SRTP_SDP)
     call.set_up()
-    for status, answer in ((488, ""), (200, FAX)):
-        call.request(call.bob, "UPDATE", FAX), call.reply(call.alice, status, "UPDATE", answer)
+    for status, answer in ((488, ""), (200, T38_SDP)):
+        call.request(call.bob, "UPDATE", T38_SDP), call.reply(call.alice, status, "UPDATE", answer)
         call.proxy.wait(0.1)
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     assert len(call.relay.calls) == 1
@@ -424,7 +424,7 @@ def bypassing_call(tmp_path, offer: str = sdp(4000)) -> Call:
     return call
 
 
-@pytest.mark.parametrize("fault", [{"silent": True}, {"failure": b"Ran out of ports"}])
+@pytest.mark.parametrize("fault", [{"is_unresponsive": True}, {"failure": b"Ran out of ports"}])
 def test_bypassed_call_stays_direct_when_the_relay_recovers(tmp_path, fault):
     call = bypassing_call(tmp_path)
     vars(call.relay).update(fault)

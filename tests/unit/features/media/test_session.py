@@ -20,7 +20,7 @@ from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import parse_address
 from proxy.sip.message import Message, parse
 
-AUDIO, SAFE, FAX = b"m=audio 4 RTP/AVP 0", b"m=audio 4 RTP/SAVP 0", b"m=image 4 udptl t38"
+AUDIO, SRTP, FAX = b"m=audio 4 RTP/AVP 0", b"m=audio 4 RTP/SAVP 0", b"m=image 4 udptl t38"
 
 
 def session_with(**attributes: object) -> MediaSession:
@@ -169,10 +169,10 @@ def test_address_family_follows_sdp_of_receiver(text, receiver, family):
 @pytest.mark.parametrize(
     ("receiver", "before", "text", "would"),
     [
-        (SAFE, AUDIO, FAX, True),
+        (SRTP, AUDIO, FAX, True),
         (AUDIO, AUDIO, FAX, False),
-        (SAFE, AUDIO, AUDIO, False),
-        (SAFE, FAX, FAX, False),  # already T.38
+        (SRTP, AUDIO, AUDIO, False),
+        (SRTP, FAX, FAX, False),  # already T.38
     ],
 )
 def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):

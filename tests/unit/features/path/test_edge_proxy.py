@@ -105,7 +105,7 @@ def test_tampered_path_token_is_ignored(kit: PolicyKit, change: tuple[str, str])
     assert "203.0.113" not in str(call(kit, path)[0])
 
 
-class Connected:
+class TcpPhone:
     """A phone that is connected to the proxy over TCP."""
 
     def __init__(self, kit: PolicyKit) -> None:
@@ -120,7 +120,7 @@ class Connected:
         self.flow = self.flows.add_connection(
             number, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr
         )
-        self.place = address_with_transport(place, TCP, self.flow)
+        self.address = address_with_transport(place, TCP, self.flow)
 
     def prepare(self) -> None:
         worker = self.kit.world.worker
@@ -135,13 +135,13 @@ class Connected:
         data = b"REGISTER sip:alice@example.com SIP/2.0\r\n"
         data += b"Via: SIP/2.0/TCP 10.0.0.7;branch=z9hG4bK%x" % self.flow
         data += b"\r\n" + text.partition(b"\r\nMax")[2]
-        (sent,) = self.kit.world.deliver(data, self.place, FIRST_STREAM_LISTENER_ID)
+        (sent,) = self.kit.world.deliver(data, self.address, FIRST_STREAM_LISTENER_ID)
         return sent
 
 
 def test_closed_connection_yields_430(kit: PolicyKit) -> None:
     """The registrar is told that the flow has failed (RFC 5626 §5.3)."""
-    phone = Connected(kit)
+    phone = TcpPhone(kit)
     sent = phone.register()
     assert not phone.flows.has_registration(phone.flow)
     kit.answer(sent, 200)
@@ -162,7 +162,7 @@ def test_closed_connection_yields_430(kit: PolicyKit) -> None:
 
 
 def test_reconnected_phone_is_called_over_its_new_connection(kit: PolicyKit) -> None:
-    phone = Connected(kit)
+    phone = TcpPhone(kit)
     sent = phone.register()
     kit.answer(sent, 200)
     phone.flows.mark_connection_closed(1)
@@ -173,7 +173,7 @@ def test_reconnected_phone_is_called_over_its_new_connection(kit: PolicyKit) -> 
 
 
 def test_replacement_worker_responds_over_same_connection(kit: PolicyKit) -> None:
-    phone = Connected(kit)
+    phone = TcpPhone(kit)
     sent = phone.register()
     assert f";i=tcp-{phone.flow:x}" in str(sent.header("Via"))  # the same format in every release
     kit.world.start_worker()

@@ -152,7 +152,7 @@ def test_follow_reports_why_redirect_target_was_not_called(tmp_path):
     assert last.line == "299 [403, 300, 480]"
 
 
-PAYING = """
+BILLING_POLICY = """
 async def on_request(request):
     request.record_route()
     payer = request.transferred_by and request.transferred_by.aor
@@ -169,7 +169,7 @@ async def on_request(request):
 
 def forwarded_twice(directory: Path, follows: bool, goes_on: bool) -> tuple[PolicyKit, list]:
     """Forward a call from Bob to Carol, and from Carol to a forbidden number."""
-    (directory / "routing.py").write_text(PAYING.format(follows=follows, goes_on=goes_on))
+    (directory / "routing.py").write_text(BILLING_POLICY.format(follows=follows, goes_on=goes_on))
     kit = PolicyKit(directory / "routing.py", profiles=[])
     for user, place in PHONES.items():
         kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
@@ -246,7 +246,7 @@ def test_redirect_contact_with_highest_q_is_followed(kit, less, more):
     assert last.message.named(b"Diversion") == [b"<sip:bob@example.com>;reason=no-answer;counter=1"]
 
 
-TELLING = """
+LOGGING_POLICY = """
 async def on_request(request):
     request.record_route()
     row = request.check_source_address(1) is not None
@@ -260,7 +260,7 @@ async def on_request(request):
 
 def test_forwarded_call_does_not_inherit_privileges_of_caller(tmp_path):
     """The caller's trusted address applies to the original request only, not to a redirect."""
-    (tmp_path / "routing.py").write_text(TELLING)
+    (tmp_path / "routing.py").write_text(LOGGING_POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.add_address(1, "192.0.2.50")
     for user, place in PHONES.items():

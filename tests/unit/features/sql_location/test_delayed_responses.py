@@ -41,12 +41,12 @@ class Request:
     """A fake request that records the responses sent to it."""
 
     is_response_deferred: bool = False
-    answers: list[tuple[int, bytes]] = field(default_factory=list)
+    responses: list[tuple[int, bytes]] = field(default_factory=list)
     message: Any = field(default_factory=lambda: SimpleNamespace(call_id=b"call"))
 
     def send_response(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
         assert (reason, body) == (reason_phrase(status), b"")
-        self.answers.append((status, headers))
+        self.responses.append((status, headers))
 
 
 @dataclass
@@ -64,7 +64,7 @@ class Counters(dict[int, int]):
         self[column] = self.get(column, 0) + by
 
 
-def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedRegisterResponses, Counters]:
+def delayed_responses(ring: Ring, limit: int = 100) -> tuple[DelayedRegisterResponses, Counters]:
     counters, refusals = Counters(), RejectedWritesCache(SharedByteString.create())
     made = DelayedRegisterResponses(
         ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals
@@ -91,60 +91,60 @@ def hold(
 
 
 def test_already_persisted_change_is_not_delayed():
-    place, counters = delayed_answers(Ring(durable=10))
+    place, counters = delayed_responses(Ring(durable=10))
     held, request = hold(place, 10)
     assert not held
-    assert not request.answers
+    assert not request.responses
     assert counters == {}
 
 
 def test_responses_are_released_in_order_as_writes_persist():
     ring = Ring()
-    place, counters = delayed_answers(ring)
+    place, counters = delayed_responses(ring)
     requests = [hold(place, position)[1] for position in (1, 2, 3)]
     assert all(request.is_response_deferred for request in requests)
     ring.durable = 2
     place.send_responses_once_stored()
-    assert [request.answers for request in requests] == [
+    assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(200, b"Contact: x\r\n")],
         [],
     ]
     ring.durable = 3
     place.send_responses_once_stored()
-    assert requests[2].answers == [(200, b"Contact: x\r\n")]
+    assert requests[2].responses == [(200, b"Contact: x\r\n")]
     assert counters == {STORAGE_PARKED: 3}
 
 
 def test_retransmission_waits_for_original_write():
-    place, _ = delayed_answers(Ring(durable=4, head_position=5))
+    place, _ = delayed_responses(Ring(durable=4, head_position=5))
     held, _ = hold(place, 4, changed=False)
     assert held
 
 
 def test_requests_over_queue_limit_get_503_immediately():
-    place, counters = delayed_answers(Ring(), limit=2)
+    place, counters = delayed_responses(Ring(), limit=2)
     requests = [hold(place, 1)[1] for _ in range(3)]
-    assert [request.answers for request in requests] == [[], [], [(503, RETRY)]]
+    assert [request.responses for request in requests] == [[], [], [(503, RETRY)]]
     assert counters == {STORAGE_PARKED: 2, STORAGE_PARKED_REFUSED: 1}
 
 
 def test_request_waiting_too_long_gets_503():
     ring = Ring()
-    place, counters = delayed_answers(ring)
+    place, counters = delayed_responses(ring)
     requests = [hold(place, position, now)[1] for position, now in ((1, 0.0), (2, 1.0), (3, 2.0))]
     place.reject_timed_out_registers(2.9)
-    assert not any(request.answers for request in requests)
+    assert not any(request.responses for request in requests)
     ring.durable = 1  # no notification yet, but the first request must still succeed
     place.reject_timed_out_registers(4.0)
-    assert [request.answers for request in requests] == [
+    assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(503, RETRY)],
         [],
     ]
     assert counters == {STORAGE_PARKED: 3, STORAGE_PARKED_LATE: 1}
     place.reject_timed_out_registers(5.0)
-    assert requests[2].answers == [(503, RETRY)]
+    assert requests[2].responses == [(503, RETRY)]
     for position in (4, 5):
         hold(place, position, 5.0)
     place.reject_timed_out_registers(9.0)
@@ -153,7 +153,7 @@ def test_request_waiting_too_long_gets_503():
 
 def test_only_request_with_rejected_row_gets_500():
     ring = Ring()
-    place, counters = delayed_answers(ring)
+    place, counters = delayed_responses(ring)
     requests = []
     for position in (1, 2, 3):
         version = place.version_clock.next_version(position << 16)  # a minute later each
@@ -168,7 +168,7 @@ def test_only_request_with_rejected_row_gets_500():
     )
     ring.durable = 3
     place.send_responses_once_stored()
-    assert [request.answers for request in requests] == [
+    assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(500, b"")],
         [(200, b"Contact: x\r\n")],
@@ -179,7 +179,7 @@ def test_only_request_with_rejected_row_gets_500():
 def test_rejection_published_during_release_gets_500():
     """Storage publishes rejections first and its position second."""
     ring = Ring()
-    place, _ = delayed_answers(ring)
+    place, _ = delayed_responses(ring)
     log, version = (
         RejectedWriteLog(place.rejected_writes.shared_list),
         place.version_clock.next_version(1),
@@ -187,12 +187,12 @@ def test_rejection_published_during_release_gets_500():
     request = hold(place, 1)[1]
     ring.processed_position = lambda _: log.add({aor_change_hash(AOR, version)}, 1) or 1
     place.send_responses_once_stored()
-    assert request.answers == [(500, b"")]
+    assert request.responses == [(500, b"")]
 
 
 def test_row_rejected_before_response_is_queued_gets_500():
     """The database may be faster than the worker, and a phone may retransmit."""
-    place, _ = delayed_answers(Ring(durable=9, head_position=9))
+    place, _ = delayed_responses(Ring(durable=9, head_position=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
     binding.version = place.version_clock.next_version(1)
     RejectedWriteLog(place.rejected_writes.shared_list).add(
@@ -203,7 +203,7 @@ def test_row_rejected_before_response_is_queued_gets_500():
     for changed in (True, False):
         request = Request()
         assert place.delay_response(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
-        assert request.answers == [(500, b"")]
+        assert request.responses == [(500, b"")]
     other = Request(message=SimpleNamespace(call_id=b"another phone"))
     for each in (table, Table(9, b"no record"), Table(9)):
         assert not place.delay_response(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
@@ -211,7 +211,7 @@ def test_row_rejected_before_response_is_queued_gets_500():
 
 def test_rejection_log_overflow_yields_503_for_all_affected():
     ring = Ring()
-    place, _ = delayed_answers(ring)
+    place, _ = delayed_responses(ring)
     log = RejectedWriteLog(place.rejected_writes.shared_list)
     early, late = (hold(place, position)[1] for position in (5, 6))
     log.add(range(MAX_REJECTED_WRITES + 1), 5)
@@ -220,5 +220,5 @@ def test_rejection_log_overflow_yields_503_for_all_affected():
     again.add(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
     ring.durable = 6
     place.send_responses_once_stored()
-    assert [early.answers, late.answers] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]
+    assert [early.responses, late.responses] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]
     assert len(place.rejected_writes.rejected_change_hashes) == MAX_REJECTED_WRITES

@@ -18,8 +18,8 @@ from tests.support.calls.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
-AWAY = StorageResult(QueryStatus.UNAVAILABLE, [])
-CUT_SHORT = StorageResult(QueryStatus.FAILED, [[b"200", b"OK", b""]])
+UNAVAILABLE = StorageResult(QueryStatus.UNAVAILABLE, [])
+TRUNCATED = StorageResult(QueryStatus.FAILED, [[b"200", b"OK", b""]])
 
 
 class Node(World):
@@ -28,18 +28,18 @@ class Node(World):
     def __init__(self, directory: Path, policy: Policy | None = None, capacity: int = 100) -> None:
         listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
         super().__init__(directory, policy, capacity=capacity, listeners=listeners)
-        self.asked: list[tuple[int, FieldValues, Pending]] = []
+        self.queries: list[tuple[int, FieldValues, Pending]] = []
         self.worker.features[SqlOnlyLocationClient] = SqlOnlyLocationClient(
-            self.worker, self.ask, b"Retry-After: 7\r\n"
+            self.worker, self.query, b"Retry-After: 7\r\n"
         )
         self.alice = ScriptedPhone("alice", ALICE)
 
-    def ask(self, kind: int, fields: FieldValues, pending: Pending) -> None:
-        self.asked.append((kind, fields, pending))
+    def query(self, kind: int, fields: FieldValues, pending: Pending) -> None:
+        self.queries.append((kind, fields, pending))
 
-    def answer(self, result: object) -> list[Sent]:
+    def complete_query(self, result: object) -> list[Sent]:
         """Complete the last storage query with `result` and return the messages sent."""
-        self.asked[-1][2].finish(result)
+        self.queries[-1][2].finish(result)
         return self.collect()
 
     def call(self, uri: str, method: str = "INVITE") -> list[str]:
@@ -56,20 +56,20 @@ def node(tmp_path: Path) -> Node:
 def test_register_is_handled_by_storage_process(node, source):
     register = node.alice.register().replace(b"REGISTER sip:", b"REGISTER sip:alice@")
     assert node.deliver(register, source, 1) == node.deliver(register, source, 1) == []
-    ((kind, fields, _),) = node.asked
+    ((kind, fields, _),) = node.queries
     assert (kind, fields) == (QueryKind.REGISTER, [register, source.sockaddr, b"192.0.2.100:5070"])
     contact = b"Contact: <sip:alice@192.0.2.1:5060>;expires=60\r\n"
-    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, [[b"202", b"Fine", contact]]))
+    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[b"202", b"Fine", contact]]))
     assert (answer.line, answer.to) == ("202 Fine", source)
     assert answer.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
 
 
 @pytest.mark.parametrize(
-    "result", [AWAY, TIMED_OUT, StorageResult(QueryStatus.ANSWERED, []), CUT_SHORT]
+    "result", [UNAVAILABLE, TIMED_OUT, StorageResult(QueryStatus.ANSWERED, []), TRUNCATED]
 )
 def test_register_gets_503_without_database(node, result):
     node.deliver(node.alice.register(), ALICE)
-    (answer,) = node.answer(result)
+    (answer,) = node.complete_query(result)
     assert (answer.message.status, answer.header("Retry-After")) == (503, "7")
     assert answer.message.reason == reason_phrase(503)
     assert node.count("storage:parked_late") == 1
@@ -85,23 +85,23 @@ def test_full_worker_sends_no_storage_query(tmp_path):
     node = Node(tmp_path, policy, capacity=1)
     for request in (node.alice.register(), node.alice.request("INVITE", "sip:bob@example.com")):
         assert [datagram.message.status for datagram in node.deliver(request, ALICE)] == [503]
-    assert (node.asked, seen) == ([], ["REGISTER"])
+    assert (node.queries, seen) == ([], ["REGISTER"])
 
 
 def test_callee_is_looked_up_for_every_call(node):
     assert node.call("sip:%62ob@192.0.2.100") == ["192.0.2.1:5060 100 Trying"]
-    kind, fields, _ = node.asked[-1]
+    kind, fields, _ = node.queries[-1]
     assert (kind, fields) == (QueryKind.LOOKUP, [b"bob@example.com"])
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
-    (invite,) = node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
+    (invite,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
     assert str(invite) == "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"
     node.call("sip:bob@example.com")
-    assert len(node.asked) == 2
-    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, []))
+    assert len(node.queries) == 2
+    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, []))
     assert answer.message.status == 404, "the binding was removed meanwhile"
     node.call("sip:bob@example.com")
-    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, [[b"no record"]]))
+    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[b"no record"]]))
     assert (answer.message.status, node.location.count) == (404, 0)
 
 
@@ -111,7 +111,7 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
     sent = node.deliver(invite.replace(b"INVITE", b"CANCEL"), ALICE)
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
-    sent += node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
+    sent += node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
     assert [(one.to, one.line[:3]) for one in sent] == [(ALICE, "200"), (ALICE, "487")]
     assert node.log.events == []
 
@@ -119,13 +119,13 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
 def test_policy_without_response_yields_500_after_lookup(tmp_path):
     node = Node(tmp_path, no_response)
     node.call("sip:bob@example.com")
-    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, []))
+    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, []))
     assert answer.message.status == 500
 
 
 def test_in_dialog_request_causes_no_lookup(node):
     node.deliver(node.alice.request("BYE", "sip:bob@example.com", to="<sip:bob@x>;tag=1"), ALICE)
-    assert node.asked == []
+    assert node.queries == []
 
 
 def test_lookup_result_expires_five_seconds_after_last_use(node):
@@ -134,7 +134,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
     binding.expires = node.worker.wall + 3_600
     for user in ("bob", "carol", "dave", "bob"):
         node.call(f"sip:{user}@example.com")
-        node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
+        node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
         node.worker.features[SqlOnlyLocationClient].expire_fetched_records(node.started + since)
@@ -157,10 +157,10 @@ def test_malformed_request_uri_still_reaches_policy(tmp_path):
     assert node.call("sip:bob@eve@example.com", "MESSAGE") == ["192.0.2.1:5060 404 Not Found"]
 
 
-@pytest.mark.parametrize("result", [AWAY, TIMED_OUT])
+@pytest.mark.parametrize("result", [UNAVAILABLE, TIMED_OUT])
 def test_call_gets_503_without_database(node, result):
     node.call("sip:bob@example.com")
-    (answer,) = node.answer(result)
+    (answer,) = node.complete_query(result)
     assert (answer.message.status, answer.header("Retry-After")) == (503, "7")
 
 
@@ -174,4 +174,4 @@ def test_call_gets_503_without_database(node, result):
 )
 def test_request_not_for_local_user_causes_no_lookup(node, method, uri, sent):
     assert node.call(uri, method) == [sent]
-    assert node.asked == []
+    assert node.queries == []

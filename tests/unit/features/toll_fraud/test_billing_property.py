@@ -30,7 +30,7 @@ STEPS = 40
 SEEDS_PER_TEST = 10
 
 
-class Play:
+class RandomSequence:
     """One random sequence."""
 
     def __init__(self, site: Site, seed: int) -> None:
@@ -138,5 +138,5 @@ def test_carrier_calls_are_billed_to_the_party_that_caused_them(tmp_path, first)
     calls = 0
     for seed in range(first, first + SEEDS_PER_TEST):
         print("seed", seed)
-        calls += Play(Site(tmp_path, POLICIES[seed % len(POLICIES)]), seed).run()
+        calls += RandomSequence(Site(tmp_path, POLICIES[seed % len(POLICIES)]), seed).run()
     assert calls > 0

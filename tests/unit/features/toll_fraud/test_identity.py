@@ -25,16 +25,16 @@ from tests.support.features.toll_fraud_agents import (
 )
 
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"
-RELAYING = (
+RELAYING_POLICY = (
     f'{DEFAULT_POLICY}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
 )
-HIDING = DEFAULT_POLICY.replace("    if not for_us:", "    request.b2bua()\n    if not for_us:")
-assert HIDING != DEFAULT_POLICY
+HIDING_DEFAULT_POLICY = DEFAULT_POLICY.replace("    if not for_us:", "    request.b2bua()\n    if not for_us:")
+assert HIDING_DEFAULT_POLICY != DEFAULT_POLICY
 POLICIES = {
     "default": DEFAULT_POLICY,
     "residential": RESIDENTIAL_POLICY,
-    "relay": RELAYING,
-    "b2bua": HIDING,
+    "relay": RELAYING_POLICY,
+    "b2bua": HIDING_DEFAULT_POLICY,
 }
 POLICIES["first API"] = (ROOT / "tests/released/policies/routing.py").read_text()
 
@@ -66,7 +66,7 @@ def test_refer_from_an_outside_callee_is_rejected(tmp_path, tracked):
 @pytest.mark.parametrize("tracked", [True, False])
 @pytest.mark.parametrize("forgery", ["from", "tags"])
 def test_outsider_who_poses_as_a_user_is_challenged(tmp_path, tracked, forgery):
-    site = Site(tmp_path, RELAYING, tracked)
+    site = Site(tmp_path, RELAYING_POLICY, tracked)
     call = site.outsider.dial(BOB)
     if forgery == "tags":
         call.local, call.remote = call.remote, call.local
@@ -113,7 +113,7 @@ def test_forged_source_address_does_not_bill_a_transfer_to_the_callee(tmp_path):
 
 
 def test_trusted_pbx_transfers_a_phone(tmp_path):
-    site = Site(tmp_path, RELAYING)
+    site = Site(tmp_path, RELAYING_POLICY)
     assert site.pbx.dial(BOB).refer(site.carol.aor) == 202
     assert len(site.bob.requests("REFER")) == 1
 

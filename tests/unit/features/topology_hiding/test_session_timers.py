@@ -30,16 +30,16 @@ from tests.support.calls.policies import b2bua, relay_all, with_registrar
 from tests.support.calls.world import World
 from workers.settings.storage import DialogSettings
 
-ASKS = "Supported: timer|Session-Expires: 600"
+REQUESTS_TIMER = "Supported: timer|Session-Expires: 600"
 SIDES = ("alice", "bob")
 
 
-def calling(directory: Path, world: str, answer: str, offer: str = "") -> Flow:
+def set_up_call(directory: Path, world: str, answer: str, offer: str = "") -> Flow:
     """Set up a call from Alice, who requests a session timer, to Bob."""
     flow = Flow(directory)
     flow.run([f"world {world}"])
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
-    flow.run([f'invite alice bob headers="{ASKS}" {offer}', "reply bob 183"])
+    flow.run([f'invite alice bob headers="{REQUESTS_TIMER}" {offer}', "reply bob 183"])
     assert not flow.phones["alice"].received[-1].has(SESSION_EXPIRES)
     flow.run([f'reply bob 200 headers="{answer}"', "ack alice"])
     return flow
@@ -55,40 +55,40 @@ def calling(directory: Path, world: str, answer: str, offer: str = "") -> Flow:
 def test_session_timer_is_end_to_end_without_b2bua(tmp_path, world):
     """Each leg has its own session timer only in B2BUA mode with dialog tracking."""
     answer = "Require: timer|Session-Expires: 600;refresher=uac"
-    flow = calling(tmp_path, world, answer)
+    flow = set_up_call(tmp_path, world, answer)
     message, answered = flow.phones["bob"].last("INVITE"), flow.phones["alice"].final_response()
     assert (message.headers(SUPPORTED), message.headers(SESSION_EXPIRES)) == ([b"timer"], [b"600"])
     assert answered.headers(REQUIRE) == [b"timer"]
     assert answered.headers(SESSION_EXPIRES) == [b"600;refresher=uac"]
-    flow.run([f'dialog alice UPDATE headers="{ASKS}"'])
+    flow.run([f'dialog alice UPDATE headers="{REQUESTS_TIMER}"'])
     assert flow.phones["bob"].last("UPDATE").headers(SESSION_EXPIRES) == [b"600"]
 
 
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        (f'headers="{ASKS}"', "alice <- 200"),
-        (f'headers="{ASKS}|Content-Type: application/sdp" body=v=0', "bob <- UPDATE"),
-        (f'headers="{ASKS}|P-Asserted-Identity: <sip:carol@example.com>"', "bob <- UPDATE"),
-        (f'headers="{ASKS}|Remote-Party-ID: <sip:carol@example.com>"', "bob <- UPDATE"),
+        (f'headers="{REQUESTS_TIMER}"', "alice <- 200"),
+        (f'headers="{REQUESTS_TIMER}|Content-Type: application/sdp" body=v=0', "bob <- UPDATE"),
+        (f'headers="{REQUESTS_TIMER}|P-Asserted-Identity: <sip:carol@example.com>"', "bob <- UPDATE"),
+        (f'headers="{REQUESTS_TIMER}|Remote-Party-ID: <sip:carol@example.com>"', "bob <- UPDATE"),
         ("", "bob <- UPDATE"),
     ],
 )
 def test_update_that_is_more_than_a_refresh_is_forwarded(tmp_path, more, told):
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", "")
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "")
     assert flow.run([f"dialog alice UPDATE {more}"])[-1].startswith(told)
 
 
 def test_refresh_in_ended_call_gets_481(tmp_path):
     """The sender may have missed the BYE."""
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", "")
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "")
     flow.run(["end alice-2", "sweep"])
-    assert flow.run([f'dialog alice UPDATE headers="{ASKS}"'])[-1].startswith("alice <- 481")
+    assert flow.run([f'dialog alice UPDATE headers="{REQUESTS_TIMER}"'])[-1].startswith("alice <- 481")
 
 
 def test_other_requests_do_not_affect_session_timer(tmp_path):
     answer = "Session-Expires: 600;refresher=uac"
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", answer)
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", answer)
     flow.run(["dialog alice INFO", "reply bob 200 INFO"])
     assert not flow.phones["bob"].last("INFO").has(SESSION_EXPIRES)
     assert not flow.phones["alice"].received[-1].has(SESSION_EXPIRES)
@@ -102,7 +102,7 @@ def test_other_requests_do_not_affect_session_timer(tmp_path):
 )
 def test_refresh_by_proxy_does_not_change_session(tmp_path, allow, method):
     answer = f"{allow}Session-Expires: 600;refresher=uac"
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", answer, "body=v=0")
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", answer, "body=v=0")
     flow.run(["wait 301", "sweep"])
     sent = flow.phones["bob"].received[-1]
     assert (sent.method, sent.body) == (method, b"v=0" if method == "INVITE" else b"")
@@ -142,16 +142,16 @@ def test_response_may_set_refresher_without_supported_timer(refresher, method):
 
 
 def test_refresh_only_update_is_a_target_refresh(tmp_path):
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", "")
-    flow.run([f'dialog alice UPDATE contact=sip:alice@192.0.2.1:5062 headers="{ASKS}"'])
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "")
+    flow.run([f'dialog alice UPDATE contact=sip:alice@192.0.2.1:5062 headers="{REQUESTS_TIMER}"'])
     assert flow.run(["dialog bob INFO"])[-1].startswith("192.0.2.1:5062 <- INFO")
-    flow.run([f'dialog alice UPDATE contact=sip:alice@10.0.0.1 cseq=70 headers="{ASKS}"'])
+    flow.run([f'dialog alice UPDATE contact=sip:alice@10.0.0.1 cseq=70 headers="{REQUESTS_TIMER}"'])
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:alice@10.0.0.1 ")
     assert "caller_cseq=70 " in flow.run(["records"])[1]
 
 
 def test_each_leg_gets_its_own_session_expires(tmp_path):
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", "Session-Expires: 900")
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "Session-Expires: 900")
     flow.run(["show Session-Expires"])
     assert flow.run(["dialog bob UPDATE"])[-1].endswith(": 600;refresher=uas")
     assert flow.run(["dialog alice UPDATE"])[-1].endswith(": 900;refresher=uas")
@@ -171,7 +171,7 @@ def test_local_200_to_update_has_contact_of_other_party(tmp_path, requester, oth
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
     phone = flow.phones[requester]
     known = next(message for message in phone.received[1:] if message.has(CONTACT)).headers(CONTACT)
-    flow.run([f'dialog {requester} UPDATE headers="{ASKS}"'])
+    flow.run([f'dialog {requester} UPDATE headers="{REQUESTS_TIMER}"'])
     assert phone.received[-1].headers(CONTACT) == known
     assert other.encode() in known[0]
 
@@ -199,7 +199,7 @@ def test_target_refresh_behind_nat_survives_worker_crash(tmp_path):
     assert flow.run(["dialog bob INFO"])[-1].startswith("alice <- INFO sip:alice@10.0.0.7:5070 ")
 
 
-def refreshing(directory: Path, world: str, side: str, allow: str = "") -> Flow:
+def start_refresh(directory: Path, world: str, side: str, allow: str = "") -> Flow:
     """Set up a call in which `side` has a pending session refresh or ping from the proxy."""
     flow = Flow(directory)
     flow.run([f"world policy={world} dialogs=99"])
@@ -228,7 +228,7 @@ def refreshing(directory: Path, world: str, side: str, allow: str = "") -> Flow:
 )
 def test_2xx_to_proxy_refresh_updates_remote_target(tmp_path, side, world, method, before):
     """The ACK and all later requests go to the new Contact (RFC 3261 §12.2.1.2)."""
-    flow = refreshing(tmp_path, world, side, "Allow: UPDATE|" * (method == "UPDATE"))
+    flow = start_refresh(tmp_path, world, side, "Allow: UPDATE|" * (method == "UPDATE"))
     number = flow.phones[side].last(method).cseq
     answer = f"reply {side} 200 {method} contact=sip:new@192.0.2.9"
     sent = flow.run([before, "show CSeq", answer, f"retransmit {side} 200"])
@@ -247,7 +247,7 @@ def test_2xx_to_proxy_refresh_updates_remote_target(tmp_path, side, world, metho
     ],
 )
 def test_failure_private_contact_or_foreign_branch_keeps_remote_target(tmp_path, before, answer):
-    flow = refreshing(tmp_path, "with_pings", "bob")
+    flow = start_refresh(tmp_path, "with_pings", "bob")
     sent = flow.run([before, f"reply bob {answer}", "end alice-2", "sweep"])
     assert [line.split()[2:4] for line in sent if line.startswith("bob")] == [
         [method, "sip:bob@192.0.2.2:5060"] for method in ("ACK", "BYE")
@@ -255,9 +255,9 @@ def test_failure_private_contact_or_foreign_branch_keeps_remote_target(tmp_path,
 
 
 def test_retransmitted_2xx_does_not_undo_later_target_refresh(tmp_path):
-    flow = refreshing(tmp_path, "b2bua", "bob")
+    flow = start_refresh(tmp_path, "b2bua", "bob")
     flow.run(["reply bob 200 contact=sip:old@192.0.2.9"])
-    flow.run([f'dialog bob UPDATE contact=sip:new@192.0.2.2:5060 headers="{ASKS}"'])
+    flow.run([f'dialog bob UPDATE contact=sip:new@192.0.2.2:5060 headers="{REQUESTS_TIMER}"'])
     flow.run(["retransmit bob 200"])
     assert flow.run(["dialog alice INFO"])[-1].startswith("bob <- INFO sip:new@")
 
@@ -265,7 +265,7 @@ def test_retransmitted_2xx_does_not_undo_later_target_refresh(tmp_path):
 @pytest.mark.parametrize(("said", "seconds"), [(100, 100), (0, 90)])
 def test_2xx_to_proxy_refresh_may_shorten_session_interval(tmp_path, said, seconds):
     """The minimum is 90 seconds (RFC 4028 §9); otherwise every sweep would send a refresh."""
-    flow = refreshing(tmp_path, "b2bua", "bob")
+    flow = start_refresh(tmp_path, "b2bua", "bob")
     flow.run([f'reply bob 200 headers="Session-Expires: {said};refresher=uac"'])
     assert flow.run(["show Session-Expires", f"wait {seconds // 2 - 1}", "sweep"])[1:] == []
     assert flow.run(["wait 1", "sweep"])[-1].endswith(f"Session-Expires: {seconds};refresher=uac")
@@ -274,7 +274,7 @@ def test_2xx_to_proxy_refresh_may_shorten_session_interval(tmp_path, said, secon
 def test_huge_session_expires_does_not_break_call(tmp_path):
     """It is treated as one hour, like a malformed Expires (RFC 3261 §20.19)."""
     endless = "Session-Expires: " + "9" * 5_000
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", endless)
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", endless)
     sent = flow.run(["show Session-Expires", f'dialog alice UPDATE headers="{endless}"'])
     assert sent == ["alice <- 200 OK (UPDATE) | Session-Expires: 3600;refresher=uas"]
 
@@ -320,7 +320,7 @@ def test_policy_may_retry_reinvite_and_reply_with_own_contact(tmp_path):
 
 
 def test_session_timer_stays_on_b2bua_leg_bridged_to_plain_call(tmp_path):
-    flow = calling(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
+    flow = set_up_call(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
     said = 'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
     alice, hers = flow.phones["alice"], [b"600;refresher=uas"]
     flow.run(["registered carol 192.0.2.3:5060"])
@@ -337,7 +337,7 @@ def test_session_timer_stays_on_b2bua_leg_bridged_to_plain_call(tmp_path):
 
 
 def test_transferred_callee_keeps_its_own_session_expires(tmp_path):
-    flow = calling(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
+    flow = set_up_call(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
     flow.run(["registered carol 192.0.2.3:5060"])
     flow.run(['dialog alice REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run(['reply carol 200 body=media headers="Content-Type: application/sdp"', "wait 0"])
@@ -366,7 +366,7 @@ def test_spiralled_call_may_keep_call_id_generated_by_proxy(tmp_path):
 @pytest.mark.parametrize("size", [0, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_SDP_BYTES + 1])
 def test_last_sdp_sent_is_stored_for_refresh_if_it_fits(tmp_path, size):
     """An oversized SDP clears the stored one, which is no longer valid."""
-    flow = calling(tmp_path, "policy=b2bua dialogs=99", "", "body=v=0")
+    flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "", "body=v=0")
     call = flow.world.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
     store_sent_sdp(call, CallEndpoint(call.key, call.did, b"bob", False), b"x" * size)
     assert len(call.record().caller.sdp) == {0: 3, MAX_DIALOG_SDP_BYTES: size}.get(size, 0)

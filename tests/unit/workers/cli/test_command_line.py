@@ -76,20 +76,20 @@ class Shell:
 
     def __init__(self, directory: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         self.directory, self.capsys, self.monkeypatch = directory, capsys, monkeypatch
-        self.told: list[str] = []
+        self.commands: list[str] = []
         monkeypatch.chdir(directory)
         monkeypatch.setattr(
             "workers.supervisor.sockets.is_local_address", lambda host: host == "127.0.0.1"
         )
-        monkeypatch.setattr(client, "send_command", self.tell)
+        monkeypatch.setattr(client, "send_command", self.send_command)
 
-    def tell(self, directory: Path, method: str, params: dict[str, str]) -> Any:
+    def send_command(self, directory: Path, method: str, params: dict[str, str]) -> Any:
         if params:
-            self.told.append(f"-> {method} {' '.join(params.values())}")
+            self.commands.append(f"-> {method} {' '.join(params.values())}")
             assert directory == self.directory / "var"
         return send_command(directory, method, params)
 
-    def played(self, text: str) -> Iterator[str]:
+    def play(self, text: str) -> Iterator[str]:
         """Run the commands in `text` and yield each one followed by its output."""
         for line in text.splitlines():
             if not line.startswith("  "):
@@ -120,15 +120,15 @@ class Shell:
         else:
             yield from out.splitlines()
         yield from (f"! {each}" for each in err.splitlines())
-        yield from self.told
-        self.told.clear()
+        yield from self.commands
+        self.commands.clear()
         if status:
             yield f"status {status}"
 
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkeypatch, request):
-    found = "\n".join(Shell(tmp_path, capsys, monkeypatch).played(text)).strip("\n")
+    found = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text)).strip("\n")
     found = re.sub(
         r"\S{40,}$|(?<= = )\S{40,}", "KEY", found.replace(f"{tmp_path}/", "/"), flags=re.M
     )
@@ -357,7 +357,7 @@ $ sqlite3 a.db INSERT INTO dialplan (dpid, match_op, match_exp) VALUES (7, 1, '(
 b.toml: storage.urls = ["redis://127.0.0.1", "sqlite:///a.db"]
 $ sipherd db users -c b.toml
 $ sipherd db check -c b.toml"""
-    found = "\n".join(Shell(tmp_path, capsys, monkeypatch).played(text))
+    found = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text))
     assert "0: nothing to do.\n  database 1: nothing to do.\n  database 1: dialplan 1 is" in found
     assert "db users -c b.toml\n$" in found
 

@@ -82,11 +82,11 @@ def test_longest_columns_are_truncated_to_fit_width():
     assert fit_rows_to_width([], 20) == []
 
 
-STEERING = "\x1b[2J\x7f\x9b2J\u202e\u2028\U000e0001"
+CONTROL_CHARACTERS = "\x1b[2J\x7f\x9b2J\u202e\u2028\U000e0001"
 
 
 def test_json_escapes_control_characters_without_changing_value():
-    said = {"agent": STEERING, "name": "Zoë \N{BLACK TELEPHONE}"}
+    said = {"agent": CONTROL_CHARACTERS, "name": "Zoë \N{BLACK TELEPHONE}"}
     written = terminal_safe_json(json.dumps(said, ensure_ascii=False, indent=2).encode())
     assert json.loads(written) == said
     assert written.decode().replace("\n", "").isprintable()

@@ -36,7 +36,7 @@ from workers.system import priority
 from workers.system.pure_python import PURE_PYTHON_ENV_VAR
 from workers.system.version import VERSION
 
-ANSWERS = "async def on_request(request): request.reply(404)\n"
+REPLYING_POLICY = "async def on_request(request): request.reply(404)\n"
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReleasedServer]
     running.close()
 
 
-def hand(before: ReleasedServer, /, **otherwise: Any) -> list[ChildSpec]:
+def hand_over(before: ReleasedServer, /, **otherwise: Any) -> list[ChildSpec]:
     """Hand the recorded server's state to this process; return a spec for each child role."""
     state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
     os.environ[UPGRADE_STATE_FD_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
@@ -68,7 +68,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
         file.write_text(policy)
         os.environ[DRY_RUN_ENV_VAR] = "1"
         try:
-            assert start.serve(config, kinds(hand(before, pid=os.getppid()))) == 0
+            assert start.serve(config, kinds(hand_over(before, pid=os.getppid()))) == 0
         except (SipherdError, ImportError) as error:
             print(error, flush=True)
 
@@ -79,11 +79,11 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
 
     files = sorted(before.directory.iterdir())
     (left / "of one that was killed").mkdir(parents=True)
-    assert said(ANSWERS) == f'{{"version":"{VERSION}"}}\n'
+    assert said(REPLYING_POLICY) == f'{{"version":"{VERSION}"}}\n'
     assert "is never awaited" in said("async def on_request(request): request.authorize()")
-    assert "self_test" in said(ANSWERS + "def self_test(): 1 / 0")
-    assert "this version has no " in said(ANSWERS, lambda kinds: kinds[1:])
-    assert "workers.none" in said(ANSWERS, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
+    assert "self_test" in said(REPLYING_POLICY + "def self_test(): 1 / 0")
+    assert "this version has no " in said(REPLYING_POLICY, lambda kinds: kinds[1:])
+    assert "workers.none" in said(REPLYING_POLICY, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
 
 
 @pytest.mark.parametrize("is_reload_pending", [False, True])
@@ -108,7 +108,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
     def take_over() -> None:
         start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")
         gc.unfreeze(), gc.disable()
-        assert start.serve(before.config, hand(before, is_reload_pending=is_reload_pending)) == 7
+        assert start.serve(before.config, hand_over(before, is_reload_pending=is_reload_pending)) == 7
 
     steps: list[str] = []
     assert run(take_over) == 0
@@ -130,11 +130,11 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def take_over() -> None:
         os.execve, os.environ["NOTIFY_SOCKET"] = become, manager
         with pytest.raises(SystemExit):
-            start.serve(before.config, hand(before)[1:])
+            start.serve(before.config, hand_over(before)[1:])
         with pytest.raises(
             SipherdError, match="no previous version to roll back to: this version has no"
         ):
-            start.serve(before.config, hand(before, rollback_target=None)[1:])
+            start.serve(before.config, hand_over(before, rollback_target=None)[1:])
 
     manager = str(tmp_path / "notify")
     assert run(take_over) == 0
@@ -143,7 +143,7 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
 def test_rollback_uses_previous_config_regardless_of_file(before):
     def go_on() -> None:
         edition = base64.b64encode(ConfigRevision(before.config, b"").to_bytes()).decode()
-        hand(
+        hand_over(
             before,
             rollback_target=None,
             restored_program=before.state.rollback_target.model_copy(

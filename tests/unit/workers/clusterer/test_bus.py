@@ -72,14 +72,14 @@ class Nodes:
         self.opened.append(bus)
         return bus
 
-    def meet(self, bus: ClusterBus, *others: int) -> None:
+    def connect_all(self, bus: ClusterBus, *others: int) -> None:
         keys = {node: self.public[node] for node in others} if self.secure else {}
         bus.set_peers({node: self.urls[node] for node in others}, keys)
 
     def pair(self) -> tuple[ClusterBus, ClusterBus]:
         one, two = self.open(1), self.open(2)
-        self.meet(one, 2)
-        self.meet(two, 1)
+        self.connect_all(one, 2)
+        self.connect_all(two, 1)
         assert deliver(one, two, 2, frame(1)) == frame(1)
         return one, two
 
@@ -116,7 +116,7 @@ def wait_for(check: Callable[[], object], *buses: ClusterBus, timeout_s: float =
     return value
 
 
-def take(bus: ClusterBus) -> list[bytes]:
+def received_frames(bus: ClusterBus) -> list[bytes]:
     """Return the frames received so far."""
     return bus.receive(100, bus.poller.poll(0))
 
@@ -127,7 +127,7 @@ def deliver(
     """Send `data` once connected, and return the first frame that the peer receives."""
     wait_for(lambda: one.send(node, channel, data), one, two)
     found: list[bytes] = []
-    wait_for(lambda: found.extend(take(two)) or found, one, two)
+    wait_for(lambda: found.extend(received_frames(two)) or found, one, two)
     return found[0]
 
 
@@ -149,9 +149,9 @@ def test_close_lingers_to_flush_last_frames(plain: Nodes, monkeypatch) -> None:
 def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(two, one, 1, frame(2, b"")) == frame(2, b"")
-    nodes.meet(one, 2)
+    nodes.connect_all(one, 2)
     assert one.send(2, DATA_CHANNEL, frame(1)), "setting the same peers again keeps the connection"
-    wait_for(lambda: take(two), two)
+    wait_for(lambda: received_frames(two), two)
     assert deliver(one, two, 2, frame(1, b"beat"), HEARTBEAT_CHANNEL) == frame(1, b"beat")
     assert one.counters["sent"] == two.counters["received"] == 3
     assert one.counters["sent_bytes"] == two.counters["received_bytes"]
@@ -175,9 +175,9 @@ def test_frame_with_foreign_sender_is_accepted_only_if_relayed(nodes: Nodes) -> 
     one, two = nodes.pair()
     assert deliver(one, two, 2, frame(3, hops=1)) == frame(3, hops=1)
     one.send(2, DATA_CHANNEL, frame(3))
-    wait_for(lambda: take(two) or two.counters["impostors"], two)
+    wait_for(lambda: received_frames(two) or two.counters["impostors"], two)
     assert two.counters["impostors"] == 1
-    assert take(two) == []
+    assert received_frames(two) == []
 
 
 def test_node_id_comparison_uses_both_bytes(nodes: Nodes) -> None:
@@ -199,7 +199,7 @@ def test_heartbeat_is_read_before_queued_data(plain: Nodes) -> None:
 
 def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
     one = plain.open(1)
-    plain.meet(one, 2)
+    plain.connect_all(one, 2)
     dealer = one._dealer_sockets[2, HEARTBEAT_CHANNEL]
     for each in (dealer, one._router_sockets[DATA_CHANNEL]):
         asks = each.tcp_keepalive_idle, each.tcp_keepalive_intvl, each.tcp_keepalive_cnt
@@ -213,11 +213,11 @@ def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
 
 def test_frames_from_removed_peer_are_rejected(nodes: Nodes) -> None:
     one, two = nodes.pair()
-    nodes.meet(two)
+    nodes.connect_all(two)
     for hops in (0, 1):  # relayed frames are rejected too
         one.send(2, DATA_CHANNEL, frame(1, b"late", hops))
-    wait_for(lambda: not take(two) and two.counters["impostors"] == 2, two)
-    nodes.meet(two, 1)
+    wait_for(lambda: not received_frames(two) and two.counters["impostors"] == 2, two)
+    nodes.connect_all(two, 1)
     assert deliver(one, two, 2, frame(1, b"again")) == frame(1, b"again")
 
 
@@ -225,8 +225,8 @@ def test_a_node_that_has_moved_is_found_at_its_new_address(nodes: Nodes) -> None
     one, _ = nodes.pair()
     nodes.urls[2] = nodes.urls[3]
     moved = nodes.open(2)
-    nodes.meet(moved, 1)
-    nodes.meet(one, 2)
+    nodes.connect_all(moved, 1)
+    nodes.connect_all(one, 2)
     assert deliver(one, moved, 2, frame(1, b"here")) == frame(1, b"here")
 
 
@@ -240,10 +240,10 @@ def test_frames_from_restarted_node_are_received(nodes: Nodes, is_missed: bool) 
     else:
         nodes.urls[1] = Endpoint("127.0.0.1", free_port())
     again = nodes.open(1)
-    nodes.meet(again, 2)
+    nodes.connect_all(again, 2)
     two, anew = nodes.opened[-2], frame(1, b"anew")
     wait_for(lambda: again.send(2, DATA_CHANNEL, anew), again, two)
-    assert wait_for(lambda: take(two), again, two, timeout_s=10) == [anew]
+    assert wait_for(lambda: received_frames(two), again, two, timeout_s=10) == [anew]
 
 
 def test_nothing_goes_to_a_node_without_a_key(secured: Nodes) -> None:
@@ -252,14 +252,14 @@ def test_nothing_goes_to_a_node_without_a_key(secured: Nodes) -> None:
     secured.opened.append(stranger)
     stranger.set_peers({1: secured.urls[1]}, {})
     one.set_peers({2: secured.urls[2], 3: secured.urls[3]}, {2: secured.public[2]})
-    secured.meet(two, 1)
+    secured.connect_all(two, 1)
     wait_for(lambda: one.send(2, DATA_CHANNEL, frame(1)), one, two, stranger)
     assert not one.send(3, DATA_CHANNEL, frame(1))
 
 
 def test_peer_with_wrong_key_is_not_trusted(secured: Nodes) -> None:
     one, impostor = secured.open(1), secured.open(2, secret=secured.secret[3])
-    secured.meet(one, 2)
+    secured.connect_all(one, 2)
     impostor.set_peers({1: secured.urls[1]}, {1: secured.public[1]})
     wait_for(lambda: impostor.counters["refused_connections"], one, impostor)
     assert not one.send(2, DATA_CHANNEL, frame(1))
@@ -268,7 +268,7 @@ def test_peer_with_wrong_key_is_not_trusted(secured: Nodes) -> None:
 def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     one, two = nodes.pair()
     stranger = nodes.open(3)  # in secure mode it has a valid key pair
-    nodes.meet(stranger, 1, 2)
+    nodes.connect_all(stranger, 1, 2)
     wait_for(lambda: len(stranger._peers_rejecting_our_auth) == 2, stranger, one, two)
     wait_for(lambda: two.counters["refused_connections"], two)
     assert stranger.drain_peers_rejecting_our_auth() == {1, 2}
@@ -278,7 +278,7 @@ def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
         [],
     ), "each rejection is reported once"
     assert not stranger.send(2, DATA_CHANNEL, frame(1))
-    assert take(two) == []
+    assert received_frames(two) == []
 
 
 def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None:
@@ -294,11 +294,11 @@ def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None
 
 def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
     one, two = nodes.open(1), nodes.open(2)
-    nodes.meet(one, 2)
+    nodes.connect_all(one, 2)
     wait_for(
         lambda: one.send(2, DATA_CHANNEL, frame(1)) or two.counters["refused_connections"], one, two
     )
-    nodes.meet(two, 1)
+    nodes.connect_all(two, 1)
     one.send(2, DATA_CHANNEL, frame(1))
     one.reopen_failed_connections(0)
     one.reopen_failed_connections(REOPEN_FAILED_CONNECTION_AFTER_MS)
@@ -307,13 +307,13 @@ def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
 
 def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
     one, plain = secured.open(1), ClusterBus(2, secured.urls[2], None)
-    secured.meet(one, 2)
+    secured.connect_all(one, 2)
     wait_for(
         lambda: one.send(2, DATA_CHANNEL, frame(1)) or plain.counters["refused_connections"], plain
     )
     plain.close()
     two = secured.open(2)
-    secured.meet(two, 1)
+    secured.connect_all(two, 1)
     one.send(2, DATA_CHANNEL, frame(1))
     one.reopen_failed_connections(0)
     one.reopen_failed_connections(REOPEN_FAILED_CONNECTION_AFTER_MS)
@@ -336,7 +336,7 @@ def intruder(nodes: Nodes, host: str) -> socket.socket:
     return raw
 
 
-def hear(raw: socket.socket, said: bytearray) -> None:
+def read_from(raw: socket.socket, said: bytearray) -> None:
     with suppress(TimeoutError):
         said += raw.recv(4_096)
 
@@ -367,7 +367,7 @@ def test_garbage_bytes_do_not_disturb_bus(plain: Nodes, data: bytes) -> None:
             raw.sendall(data)
         for _ in range(20):
             two.authenticate_peers(two.poller.poll(2))
-            assert take(two) == []
+            assert received_frames(two) == []
     assert deliver(one, two, 2, frame(1, b"as ever")) == frame(1, b"as ever")
 
 
@@ -377,9 +377,9 @@ def test_malformed_frames_are_counted(plain: Nodes) -> None:
         raw.sendall(GREETING + READY)
         raw.settimeout(0.01)
         said = bytearray()
-        wait_for(lambda: READY_BACK in said or hear(raw, said), two)
+        wait_for(lambda: READY_BACK in said or read_from(raw, said), two)
         raw.sendall(b"\x00\x05hello" + b"\x01\x02hi\x00\x2d" + frame(1))
-        assert wait_for(lambda: take(two) or two.counters["bad_frames"] == 2, two) is True
+        assert wait_for(lambda: received_frames(two) or two.counters["bad_frames"] == 2, two) is True
 
 
 def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
@@ -390,7 +390,7 @@ def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
         one.send(2, DATA_CHANNEL, data)
     assert one.counters["dropped_frames"] > 4_000
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 80_000
-    assert take(two), "delivery resumes on the same connection"
+    assert received_frames(two), "delivery resumes on the same connection"
 
 
 def test_burst_of_history_frames_fits_in_send_queue(nodes: Nodes) -> None:
@@ -400,7 +400,7 @@ def test_burst_of_history_frames_fits_in_send_queue(nodes: Nodes) -> None:
 
 def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     one = nodes.open(1)
-    nodes.meet(one, 2)
+    nodes.connect_all(one, 2)
     assert not one.send(2, DATA_CHANNEL, frame(1))
     assert not one.send(2, HEARTBEAT_CHANNEL, frame(1))
     assert not one.send(9, DATA_CHANNEL, frame(1))

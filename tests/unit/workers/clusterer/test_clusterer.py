@@ -177,7 +177,7 @@ def test_non_command_messages_are_forwarded_to_peers(clusterer):
     assert clusterer.run_command("reload") == ""
 
 
-COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
+STATISTIC_BY_COUNTER = (  # tallies of the bus and of each cluster, as name or name=statistic
     "sent=frames_sent sent_bytes=bytes_sent received=frames_received received_bytes=bytes_received "
     "dropped_frames=frames_dropped dropped_beats=beats_dropped bad_frames impostors "
     "refused_connections=connections_refused",
@@ -190,10 +190,10 @@ COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
 def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
     report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
-        (each.outbox.counters, COUNTED[1]) for each in clusterer.topology.clusters.values()
+        (each.outbox.counters, STATISTIC_BY_COUNTER[1]) for each in clusterer.topology.clusters.values()
     ]
     for now, more in enumerate((2, 0, 1)):
-        for tallies, words in ((clusterer.bus.counters, COUNTED[0]), *of_clusters):
+        for tallies, words in ((clusterer.bus.counters, STATISTIC_BY_COUNTER[0]), *of_clusters):
             for number, names in enumerate((word.split("=") for word in words.split()), 1):
                 tallies[names[0]] += more * number
                 sums[ids.COLUMN_BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number

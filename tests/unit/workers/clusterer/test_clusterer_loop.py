@@ -62,7 +62,7 @@ MANY = range(2, 30)
 CLUSTER = 0x309
 
 
-def order_of(name: str, **arguments: object) -> bytes:
+def command_message(name: str, **arguments: object) -> bytes:
     order = {"number": 5, "name": name, "arguments": arguments}
     return bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order)
 
@@ -104,17 +104,17 @@ class World:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
-        self.now = self.turns = self.peer_at = 0
+        self.now = self.iterations = self.peer_at = 0
         self.steps: deque[tuple[int, str, Callable[[], object]]] = deque()
         self.log_lines: list[str] = []
-        self.shown = ""
+        self.last_state = ""
         self.inbox: list[bytes] = []
         self.poller, self.counters, self.has_failed_send = self, Counter[str](), False
         self._epoll = select.epoll()
         self.unregister = self._epoll.unregister
-        self.did = Counter[str]()
+        self.call_counts = Counter[str]()
         for name in ("set_peers", "authenticate_peers", "reopen_failed_connections", "close"):
-            setattr(self, name, lambda *_, name=name: self.did.update([name]))
+            setattr(self, name, lambda *_, name=name: self.call_counts.update([name]))
         self.drain_rejected_addresses = self.drain_peers_rejecting_our_auth = list
 
     def join(self, cluster: Cluster) -> None:
@@ -133,8 +133,8 @@ class World:
     def poll(self, wait_ms: int, is_nap: bool = False) -> set[Any]:
         """Advance time until an event arrives; with `is_nap`, events do not end the wait."""
         until = self.now + wait_ms
-        self.turns += 1
-        self.look()
+        self.iterations += 1
+        self.record_state()
         while True:
             ready: set[Any] = {fd for fd, _ in self._epoll.poll(0)}
             if (ready or self.inbox) and not is_nap:
@@ -146,7 +146,7 @@ class World:
             self.now = max(self.now, min(self.peer_at, step_at))
             if step_at <= self.now:
                 _, what, do = self.steps.popleft()
-                self.log_lines.append(f"{self.now} {what}, after {self.turns} turns")
+                self.log_lines.append(f"{self.now} {what}, after {self.iterations} turns")
                 do()
                 self.peer_at = self.now
             if self.now >= self.peer_at:
@@ -155,7 +155,7 @@ class World:
                 self.inbox.append(data)
                 self.say(2, data)
 
-    def look(self) -> None:
+    def record_state(self) -> None:
         """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.child.tables, self.peer.sharing_tags
         page = orjson.loads(tables.cluster_status.read())
@@ -164,8 +164,8 @@ class World:
         bad = tables.process_table.counter_total(CLUSTER_BAD_FRAMES)
         reason = page["clusters"][0]["status"]["why"].partition(":")[0]
         shown = f"{reason}, {page['answers']}, bad frames {bad}, acts for {acts}, node 2: {known}"
-        if shown != self.shown:
-            self.shown = shown
+        if shown != self.last_state:
+            self.last_state = shown
             self.log_lines.append(f"{self.now} {shown}")
 
     def say(self, node: int, data: bytes) -> None:
@@ -199,7 +199,7 @@ def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterat
     )
     clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: world.did.update(["sign of life"])
+        ChildProcessContext, "heartbeat", lambda _: world.call_counts.update(["sign of life"])
     )
     monkeypatch.setattr(module, "ClusterBus", lambda *_: world)
     monkeypatch.setattr(module, "ZmqEpollPoller", lambda: naps)
@@ -215,8 +215,8 @@ def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterat
 ROWS = bytes((InternalMessage.PROVISIONED_ROWS,)) + b"\2\0rows"
 EVENT = bytes((InternalMessage.HISTORY_EVENT,)) + b"event"
 FOREIGN = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
-ANSWER = encode(Frame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
-COURSE = """
+ROWS_RESPONSE = encode(Frame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
+TIMELINE = """
 0 not synced, {}, bad frames 0, acts for [], node 2: [0, 0]
 0 an event waits for node 2, after 1 turns
 1 node 7: HELLO 0.0
@@ -309,7 +309,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             one.version, one.origin = (WALL + world.now) << 16, 2
             world.store.commit(LOCATION, b"%d@example.org" % user, binding.encode([one]), "edge")
 
-    order = order_of("activate", tag="vip")
+    order = command_message("activate", tag="vip")
     world.steps.extend(
         (
             (0, "an event waits for node 2", lambda: child.clusterer_mailbox.put(EVENT)),
@@ -326,7 +326,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (10_600, "it leaves", lambda: world.addresses.change(set())),
             (10_700, "the tag is given to node 2", lambda: activate("vip", 0, WALL)),
             (10_800, "rows go there", lambda: child.clusterer_mailbox.put(ROWS)),
-            (10_900, "and come", lambda: world.inbox.append(ANSWER)),
+            (10_900, "and come", lambda: world.inbox.append(ROWS_RESPONSE)),
             (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
             (12_000, "nothing happens", int),
             (21_000, "node 2 leaves", world.leave),
@@ -340,8 +340,8 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
     wakeups = os.eventfd_read(child.change_reader_eventfds[STORAGE_CHANGE_READER])
     assert wakeups == 2, "one wakeup per batch"
-    world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
-    assert "\n".join(world.log_lines) == COURSE.strip()
+    world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.call_counts.items()))
+    assert "\n".join(world.log_lines) == TIMELINE.strip()
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
     expected = StorageQuery(QueryKind.ROWS, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"])
     assert decode_storage_query(asked) == expected
@@ -400,7 +400,7 @@ def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
     process = ClustererProcess(child)
     process.run_iteration(())
     world.join(process.clusters[CLUSTER])
-    world.now, world.inbox = 1, [ANSWER]
+    world.now, world.inbox = 1, [ROWS_RESPONSE]
     process.run_iteration(())
     assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
 
@@ -433,7 +433,7 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
             "capability": OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
             "status": status,
         }
-        child.clusterer_mailbox.put(order_of("set_cap_status", **arguments))
+        child.clusterer_mailbox.put(command_message("set_cap_status", **arguments))
         process.run_iteration(())
     world.now, counts = 1_000, process.clusters[CLUSTER].cluster_wide_counts
     counts.on_peer_counts(
@@ -452,7 +452,7 @@ def test_reload_command_completes_once_nodes_are_loaded(world, child):
     nodes_in_the_database(child)
     process = ClustererProcess(child)
     assert process.prepare_poll_timeout_ms() == 0
-    child.clusterer_mailbox.put(order_of("reload"))
+    child.clusterer_mailbox.put(command_message("reload"))
     process.run_iteration(())
     assert (process.command_executor.results, process.prepare_poll_timeout_ms()) == ({}, 0)
     ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
@@ -500,26 +500,26 @@ class Paced:
         self.world, world.now = world, 1_000
         self.process = ClustererProcess(world.child)
         self.clusters = [*self.process.clusters.values()]
-        self.wanted = {CLUSTER: 9_000, 2: 9_000}
-        self.looks: list[int] = []
+        self.next_tick_at = {CLUSTER: 9_000, 2: 9_000}
+        self.tick_times: list[int] = []
         for number, cluster in self.process.clusters.items():
             cluster.is_idle = True
-            cluster.next_deadline = lambda number=number: self.wanted[number]
-            cluster.tick = lambda now, _, due=cluster.next_deadline: self.looks.append(now) or due()
-        self.turn()
+            cluster.next_deadline = lambda number=number: self.next_tick_at[number]
+            cluster.tick = lambda now, _, due=cluster.next_deadline: self.tick_times.append(now) or due()
+        self.run_iteration()
 
-    def turn(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
+    def run_iteration(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
         """Run one loop iteration; return the times of its ticks and the next poll timeout."""
-        self.looks, self.world.inbox = [], [ANSWER] * frames
+        self.tick_times, self.world.inbox = [], [ROWS_RESPONSE] * frames
         self.process.run_iteration(ready)
-        return self.looks[::2], self.process.prepare_poll_timeout_ms()
+        return self.tick_times[::2], self.process.prepare_poll_timeout_ms()
 
 
 @pytest.fixture
 def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
     made = Paced(world)
-    made.did = []
-    monkeypatch.setattr(module, "yield_cpu", lambda: made.did.append("yield"))
+    made.actions = []
+    monkeypatch.setattr(module, "yield_cpu", lambda: made.actions.append("yield"))
     return made
 
 
@@ -535,11 +535,11 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
     ],
 )
 def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
-    paced.wanted = dict(zip(paced.wanted, wanted, strict=True))
+    paced.next_tick_at = dict(zip(paced.next_tick_at, wanted, strict=True))
     paced.clusters[0].cluster_wide_counts.on_peer_counts(
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
-    assert paced.turn(paced.process.change_ring_eventfd) == ([1_000], wait)
+    assert paced.run_iteration(paced.process.change_ring_eventfd) == ([1_000], wait)
     assert paced.process.change_ring.is_reader_sleeping(CLUSTER_CHANGE_READER) == (wait > 1), (
         "workers need to wake the reader only if it sleeps"
     )
@@ -551,16 +551,16 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
 
     def news() -> list[int]:
         if not by_frames:
-            return paced.turn(process.change_ring_eventfd)[0]
+            return paced.run_iteration(process.change_ring_eventfd)[0]
         paced.clusters[1].next_deadline = lambda: -1  # it has a reply to send
-        return paced.turn(frames=1)[0]
+        return paced.run_iteration(frames=1)[0]
 
     assert [news() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
     assert process.prepare_poll_timeout_ms() == 1
     process.request_immediate_tick()
     assert news() == [1_000]
     paced.world.now += 1
-    assert paced.turn()[0] == []
+    assert paced.run_iteration()[0] == []
     assert news() == [1_001]
 
 
@@ -575,24 +575,24 @@ def test_unread_change_waits_only_for_next_tick(paced):
 
 
 def test_frames_of_all_clusters_are_sent(paced, world):
-    world.send = lambda node, channel, data: paced.did.append(decode(data).cluster_id)
+    world.send = lambda node, channel, data: paced.actions.append(decode(data).cluster_id)
     for cluster in paced.clusters:
         cluster.announce_shutdown()
-    paced.turn()
-    assert paced.did == [CLUSTER, 2]
+    paced.run_iteration()
+    assert paced.actions == [CLUSTER, 2]
 
 
 def test_does_not_sleep_while_mailbox_has_messages(paced):
     for _ in range(module.MAILBOX_BATCH_SIZE + 1):
         paced.process.mailbox.put(b"\xfe of a later version")
-    assert [paced.turn()[1] for _ in range(2)] == [0, 1_000]
+    assert [paced.run_iteration()[1] for _ in range(2)] == [0, 1_000]
 
 
 def test_work_due_during_receive_runs_in_same_iteration(paced, world):
     mended: list[int] = []
     world.reopen_failed_connections = mended.append
     world.receive = lambda *_: setattr(world, "now", 9_000) or []
-    assert (paced.turn()[0], mended) == ([9_000], [9_000])
+    assert (paced.run_iteration()[0], mended) == ([9_000], [9_000])
 
 
 def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
@@ -600,7 +600,7 @@ def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
     paced.clusters[0].sharing_tags.on_peer_tag_state("vip", WALL << 16 | 2, 2, WALL)
     waits = []
     for world.now, frames in ((1_010, 1), (1_110, 1), (1_210, 0)):
-        waits.append(paced.turn(frames=frames)[1])
+        waits.append(paced.run_iteration(frames=frames)[1])
     assert waits == [200, 100, 200]
 
 
@@ -621,14 +621,14 @@ def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for,
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
         cluster.outbox.counters[what] = module.MIN_RECORDS_FOR_BATCH_SLEEP // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
-    world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
+    world.poll = lambda ms, is_nap=False: paced.actions.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._wait_for_work()
-    assert (paced.did, process.is_idle) == (did, not what)
+    assert (paced.actions, process.is_idle) == (did, not what)
 
 
 def test_yields_cpu_between_frames(paced):
     found = []
     for paced.process.should_yield_cpu, frames in ((False, 1), (False, 2), (True, 1)):
-        paced.did.clear(), paced.turn(frames=frames)
-        found.append(len(paced.did))
+        paced.actions.clear(), paced.run_iteration(frames=frames)
+        found.append(len(paced.actions))
     assert found == [0, 2, 1]

@@ -26,7 +26,7 @@ from workers.clusterer.counts import ClusterCountExchange
 from workers.runtime.child import ChildProcessContext
 from workers.settings.sections import Config
 
-TURN_MS = 200
+ITERATION_MS = 200
 KEY = b"trunk\0carrier"
 
 
@@ -135,14 +135,14 @@ class Sites:
         self.run(3_000)
 
     def run(self, ms: int) -> None:
-        for _ in range(ms // TURN_MS):
+        for _ in range(ms // ITERATION_MS):
             for site in self.nodes:
                 if site.number not in self.dead:
                     site.counts.publish_local_counts(self.trio.now)
-            self.trio.run(TURN_MS)
-            self.hear()
+            self.trio.run(ITERATION_MS)
+            self.deliver()
 
-    def hear(self) -> None:
+    def deliver(self) -> None:
         for site in self.nodes:
             while site.number not in self.dead and site.counts.apply_peer_counts(
                 self.trio.now, WALL + self.trio.now
@@ -199,7 +199,7 @@ def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
             did = bytes((site.number, step)) + bytes(14)
             admitted += site.profiles.join(KEY, did, 1, limit, now_s)
         sites.trio.run(50)
-        sites.hear()
+        sites.deliver()
         if step % 4 == 3:
             for site in (one, two):
                 site.counts.publish_local_counts(sites.trio.now)
@@ -478,15 +478,15 @@ def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
             # each is offered four times its share
             moments += [sites.trio.now] * site.passing(ALGORITHM_SLOT_BASED_TAILDROP, limit, 2)
         sites.trio.run(step_ms)
-        sites.hear()
-        if step % (TURN_MS // step_ms) == 0:
+        sites.deliver()
+        if step % (ITERATION_MS // step_ms) == 0:
             for site in sites.nodes:
                 site.counts.publish_local_counts(sites.trio.now)
     worst = 0
     for start in range(0, 30_000, 500):
         first = moments[0] + start
         worst = max(worst, sum(first <= at < first + window_ms - 200 for at in moments))
-    unknown = 2 * ((TURN_MS + step_ms) // step_ms) * 2  # admitted before the peer's update arrives
+    unknown = 2 * ((ITERATION_MS + step_ms) // step_ms) * 2  # admitted before the peer's update arrives
     assert limit <= worst <= limit + unknown
 
 

@@ -34,38 +34,38 @@ class Table:
 
     def __init__(self) -> None:
         self.queries = Mailbox.open(4096)
-        self.said: list[tuple[str, object]] = []
-        log = SimpleNamespace(error=lambda event, **what: self.said.append((event, what)))
+        self.logged: list[tuple[str, object]] = []
+        log = SimpleNamespace(error=lambda event, **what: self.logged.append((event, what)))
         config = SimpleNamespace(
             cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
         )
         tables = SimpleNamespace(storage_queries=self.queries.inbox)
         fds = {STORAGE_CHANGE_READER: self.queries.eventfd}
         child = SimpleNamespace(config=config, tables=tables, change_reader_eventfds=fds, log=log)
-        self.did: list[str] = []
-        memory = SimpleNamespace(node_rows=None, write=lambda: self.did.append("write"))
-        self.taken: list[list[ClusterNode]] = []
+        self.calls: list[str] = []
+        memory = SimpleNamespace(node_rows=None, write=lambda: self.calls.append("write"))
+        self.node_lists: list[list[ClusterNode]] = []
         topology: Any = SimpleNamespace(
-            child=child, saved_state=memory, clusters=[1], set_nodes=self.take
+            child=child, saved_state=memory, clusters=[1], set_nodes=self.on_nodes
         )
         self.topology = topology
         topology.find_node = lambda _, node: next(
-            (e for e in self.taken[-1] if e.node_id == node), None
+            (e for e in self.node_lists[-1] if e.node_id == node), None
         )
-        self.answers: list[tuple[int, str]] = []
+        self.results: list[tuple[int, str]] = []
         orders: Any = SimpleNamespace(
-            replay_saved_commands=lambda: self.did.append("resume"),
-            clear_node_removals=lambda: self.did.append("read anew"),
-            publish_command_result=lambda *answer: self.answers.append(answer),
+            replay_saved_commands=lambda: self.calls.append("resume"),
+            clear_node_removals=lambda: self.calls.append("read anew"),
+            publish_command_result=lambda *answer: self.results.append(answer),
         )
         self.nodes = NodeListLoader(topology, orders)
         self.now = 0
 
-    def take(self, nodes: list[ClusterNode]) -> None:
-        self.taken.append(nodes)
-        self.did.append("take")
+    def on_nodes(self, nodes: list[ClusterNode]) -> None:
+        self.node_lists.append(nodes)
+        self.calls.append("take")
 
-    def hold(self, *rows: FieldValues, status: int = QueryStatus.ANSWERED) -> list[int]:
+    def serve(self, *rows: FieldValues, status: int = QueryStatus.ANSWERED) -> list[int]:
         """Serve `rows` at the next poll and return the IDs of the enabled nodes."""
         self.now += POLL_INTERVAL_MS
         self.nodes.tick(self.now)
@@ -73,7 +73,7 @@ class Table:
             number = decode_storage_query(query).query_id
             part = encode_result_part(QueryResultPart(number, status, False, list(rows)))
             assert self.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
-        return [cluster_node.node_id for cluster_node in self.taken[-1] if cluster_node.enabled]
+        return [cluster_node.node_id for cluster_node in self.node_lists[-1] if cluster_node.enabled]
 
 
 @pytest.fixture
@@ -84,14 +84,14 @@ def table():  # type: ignore[no-untyped-def]
 
 
 def test_a_node_joins_and_leaves_by_its_row_alone(table):
-    assert table.hold(row(1), row(2)) == [1, 2]
-    assert table.hold(row(1), row(2), row(3)) == [1, 2, 3]
-    assert table.hold(row(1), row(2, state=0), row(3)) == [1, 3]
-    assert table.hold(row(1), [*row(3, state=2)[:9], b"B\xfcro"]) == [1, 3]
-    assert table.said == []
+    assert table.serve(row(1), row(2)) == [1, 2]
+    assert table.serve(row(1), row(2), row(3)) == [1, 2, 3]
+    assert table.serve(row(1), row(2, state=0), row(3)) == [1, 3]
+    assert table.serve(row(1), [*row(3, state=2)[:9], b"B\xfcro"]) == [1, 3]
+    assert table.logged == []
     table.topology.clusters = [1, 5]
-    assert table.hold(row(0), row(3), [*row(4), b"more"]) == [3]
-    assert table.said == [
+    assert table.serve(row(0), row(3), [*row(4), b"more"]) == [3]
+    assert table.logged == [
         ("invalid node row", {"reason": "row 0: has invalid cluster_id 1 or node_id 0"}),
         ("invalid node row", {"reason": "row 4: does not have the columns of the clusterer table"}),
         ("this node is not in the clusterer table", {"cluster": 1, "node": 1}),
@@ -101,20 +101,20 @@ def test_a_node_joins_and_leaves_by_its_row_alone(table):
 
 def test_node_commands_survive_table_changes(table):
     """A removed node does return when an operator reloads the table."""
-    table.hold(row(1), row(2))
-    assert table.did == ["write", "take", "resume"]
+    table.serve(row(1), row(2))
+    assert table.calls == ["write", "take", "resume"]
     table.nodes.reload(7)
-    table.hold(row(1), row(2))
-    assert table.did[3:] == ["read anew", "take", "resume"]
-    table.did.clear()
-    table.hold(row(1), row(2))
-    assert table.did == []
+    table.serve(row(1), row(2))
+    assert table.calls[3:] == ["read anew", "take", "resume"]
+    table.calls.clear()
+    table.serve(row(1), row(2))
+    assert table.calls == []
     table.nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     table.nodes.tick(table.now)
-    assert table.did == ["take", "resume"], (
+    assert table.calls == ["take", "resume"], (
         "the saved node list applies until the database responds"
     )
-    assert [each.node_id for each in table.taken[-1]] == [1, 2]
+    assert [each.node_id for each in table.node_lists[-1]] == [1, 2]
 
 
 def test_result_of_earlier_query_does_not_complete_reload(table):
@@ -123,10 +123,10 @@ def test_result_of_earlier_query_does_not_complete_reload(table):
     table.nodes.reload(7)
     part = encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
     assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
-    assert table.answers == []
+    assert table.results == []
     table.nodes.reload(8)
-    assert table.hold(row(1), row(2)) == [1, 2]
-    assert table.answers == [(7, ""), (8, "")]
+    assert table.serve(row(1), row(2)) == [1, 2]
+    assert table.results == [(7, ""), (8, "")]
 
 
 def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
@@ -142,18 +142,18 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
         "a malformed result is consumed too"
     )
     for rows, more in (([row(1)], True), ([row(2), row(3)], False)):
-        assert table.taken == []
+        assert table.node_lists == []
         part = encode_result_part(QueryResultPart(asked[-1][0], QueryStatus.ANSWERED, more, rows))
         table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
-    assert [[each.node_id for each in nodes] for nodes in table.taken] == [[1, 2, 3]]
+    assert [[each.node_id for each in nodes] for nodes in table.node_lists] == [[1, 2, 3]]
     for now, queries in ((2 * POLL_INTERVAL_MS - 1, 0), (2 * POLL_INTERVAL_MS, 1)):
         table.nodes.tick(now)
         assert len(table.queries.pop_messages(9)) == queries
 
 
 def test_reload_command_queries_immediately(table):
-    table.hold(row(1))
+    table.serve(row(1))
     table.nodes.reload(7)
     table.nodes.tick(table.now + 1)
     assert len(table.queries.pop_messages(9)) == 1
@@ -164,35 +164,35 @@ def test_database_is_not_queried_for_nodes_from_file(table):
     nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     nodes.tick(POLL_INTERVAL_MS), nodes.reload(7)
     assert table.queries.pop_messages(9) == []
-    assert [(order, words != "") for order, words in table.answers] == [(7, True)]
+    assert [(order, words != "") for order, words in table.results] == [(7, True)]
 
 
 def test_empty_table_is_ignored_until_explicit_reload(table):
-    assert (table.hold(), table.said[0][0]) == ([], "this node is not in the clusterer table"), (
+    assert (table.serve(), table.logged[0][0]) == ([], "this node is not in the clusterer table"), (
         "also on the first load"
     )
-    assert table.hold(row(1), row(2)) == [1, 2]
-    assert table.hold() == [1, 2]
+    assert table.serve(row(1), row(2)) == [1, 2]
+    assert table.serve() == [1, 2]
     table.nodes.reload(7)
-    assert table.hold() == []
-    assert table.answers == [(7, "")]
+    assert table.serve() == []
+    assert table.results == [(7, "")]
 
 
 def test_unreachable_database_keeps_nodes(table):
-    assert table.hold(row(1), row(2)) == [1, 2]
+    assert table.serve(row(1), row(2)) == [1, 2]
     table.nodes.reload(7)
-    assert table.hold(status=QueryStatus.UNAVAILABLE) == [1, 2]
-    ((order, failure),) = table.answers
+    assert table.serve(status=QueryStatus.UNAVAILABLE) == [1, 2]
+    ((order, failure),) = table.results
     assert order == 7
     assert "the node list is unchanged" in failure
     table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
     assert table.queries.pop_messages(9) == [], "the command has completed"
-    table.hold(status=QueryStatus.UNAVAILABLE)
+    table.serve(status=QueryStatus.UNAVAILABLE)
     table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
     assert len(table.queries.pop_messages(9)) == 1, "a failed query is retried soon"
 
 
-GIVEN = ["4", "2", "3", "bin:10.0.0.3:5555", "0", "6", "20", "sip:10.0.0.3", "a,seed", "office"]
+ROW = ["4", "2", "3", "bin:10.0.0.3:5555", "0", "6", "20", "sip:10.0.0.3", "a,seed", "office"]
 
 
 def test_every_column_of_node_row_is_used():
@@ -200,8 +200,8 @@ def test_every_column_of_node_row_is_used():
     node = ClusterNode(2, 3, url, False, 6, 20, "sip:10.0.0.3", True, "office", 4)
     empty = ["5", "2", "4", "bin:10.0.0.3:5555", "1", "3", "50", None, None, None]
     other = ClusterNode(2, 4, url, db_id=5)
-    assert parse_node_rows([GIVEN, empty]) == ([node, other], [])
-    assert parse_node_rows([GIVEN, ["4", "1", *GIVEN[2:]]])[0] == [
+    assert parse_node_rows([ROW, empty]) == ([node, other], [])
+    assert parse_node_rows([ROW, ["4", "1", *ROW[2:]]])[0] == [
         node,
         node._replace(cluster_id=1),
     ]
@@ -231,6 +231,6 @@ def test_every_column_of_node_row_is_used():
     ],
 )
 def test_invalid_node_row_is_reported(column, value):
-    row = [*GIVEN[:column], value, *GIVEN[column + 1 :]] if value else GIVEN[:column]
-    nodes, wrong = parse_node_rows([row, GIVEN])
+    row = [*ROW[:column], value, *ROW[column + 1 :]] if value else ROW[:column]
+    nodes, wrong = parse_node_rows([row, ROW])
     assert (len(nodes), [each[:6] for each in wrong]) == (1, ["row 4:"])

@@ -53,7 +53,7 @@ class Pair:
         assert self.b.replicate_from(self.a)
         return dialog
 
-    def equal(self) -> bool:
+    def are_equal(self) -> bool:
         return self.a.body() == self.b.body()
 
 
@@ -64,7 +64,7 @@ def pair(tmp_path: Path) -> Pair:
 
 def test_replica_is_byte_identical(pair):
     pair.up()
-    assert pair.equal()
+    assert pair.are_equal()
     assert not pair.b.replicate_from(pair.a)
     assert not pair.a.replicate_from(pair.b)
     assert pair.b.table.count_early_and_active() == (0, 1)
@@ -131,7 +131,7 @@ def test_dialog_is_owned_by_node_that_last_changed_it(pair):
     assert found is not None
     found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
     pair.a.replicate_from(pair.b)
-    assert pair.equal()
+    assert pair.are_equal()
     assert pair.a.dialog().record().owner_node == 2
     assert pair.a.dialog().set_variable(b"n", b"1")
     assert pair.a.dialog().record().owner_node == 1
@@ -185,7 +185,7 @@ def test_late_bye_response_does_not_change_tombstone(pair):
     assert not found.on_bye_response(2, 200)
     found.on_ack()
     found.on_in_dialog_request(in_dialog_request(b"INFO", 9))
-    assert pair.equal()
+    assert pair.are_equal()
 
 
 def test_callee_leg_is_found_after_peer_reorders_legs(pair):
@@ -211,7 +211,7 @@ def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
     assert full is not None
     pair.a.sweep_to_tombstone()
     pair.b.replicate_from(pair.a)
-    assert pair.equal()
+    assert pair.are_equal()
     assert not pair.b.merge(KEY, full), "a late copy does not revive the dialog"
     for node in (pair.a, pair.b):
         sweep = DialogSweep(node.tracker)
@@ -249,7 +249,7 @@ def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
     assert again.did != dialog.did
     assert again.key == KEY
     pair.b.replicate_all_from(pair.a)
-    assert pair.equal()
+    assert pair.are_equal()
     assert pair.b.dialog().did == again.did
     assert pair.b.table.count == pair.a.table.count == 2
     assert pair.b.table.count_early_and_active() == (0, 0)
@@ -263,7 +263,7 @@ def test_reused_call_id_and_tag_replace_tombstone(pair):
     assert again is not None
     assert pair.b.table.count == 1
     assert pair.a.replicate_from(pair.b)
-    assert pair.equal()
+    assert pair.are_equal()
 
 
 def test_new_dialog_wins_even_after_clock_rollback(pair):
@@ -288,7 +288,7 @@ def test_cdr_is_finalized_once(pair):
     assert not pair.a.merge(KEY, encode(late))
     assert pair.b.merge(KEY, encode(late))
     assert pair.b.replicate_from(pair.a)
-    assert pair.equal()
+    assert pair.are_equal()
 
 
 def test_record_that_peer_would_reject_is_not_sent(pair):

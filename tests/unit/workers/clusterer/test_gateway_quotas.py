@@ -299,7 +299,7 @@ class Site:
             self.table, self.table.find_row(b"north"), down, b"no answer", WALL
         )
 
-    def shown(self, name: str) -> object:
+    def listed(self, name: str) -> object:
         return CommandRegistry(self.child).call("gateway_list", {})["Gateways"][0][name]
 
 
@@ -318,25 +318,25 @@ def test_health_check_result_applies_to_its_site(child, berlin):
         neighbour.table.read_u64(neighbour.table.find_row(b"north"), STATE_CHANGED_AT_FIELD)
         == WALL // 1_000 + 4
     )
-    assert [each.shown("other_sites") for each in (berlin, munich)] == [{}, {"berlin": "down"}]
+    assert [each.listed("other_sites") for each in (berlin, munich)] == [{}, {"berlin": "down"}]
     neighbour.find(down=False)
     assert [each.tick() for each in (neighbour, berlin, munich)] == [0, 0, 0]
-    assert munich.shown("other_sites") == {"berlin": "up"}
+    assert munich.listed("other_sites") == {"berlin": "up"}
     munich.find(down=True)
     assert munich.tick() == 1
-    assert Site(child, 4, "kiel").shown("other_sites") == {"berlin": "up", "munich": "down"}
+    assert Site(child, 4, "kiel").listed("other_sites") == {"berlin": "up", "munich": "down"}
 
 
 def test_gateway_with_non_utf_8_reason_is_listed(berlin):
     health.set_gateway_health(
         berlin.table, berlin.table.find_row(b"north"), True, b"503 St\xf6rung", WALL
     )
-    assert berlin.shown("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
+    assert berlin.listed("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
 
 
 def test_disabled_gateway_is_shown_before_any_worker_has_noticed(child, berlin):
     CommandRegistry(berlin.child).call("dr_gw_status", ["north", "0"])
-    assert not Site(child, 2, "munich").shown("enabled")
+    assert not Site(child, 2, "munich").listed("enabled")
 
 
 def test_node_without_gateways_does_not_claim_health_checks(child, berlin):
@@ -705,7 +705,7 @@ def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypa
 
 
 EACH_MINUTE = [0, 60, 120]
-WORRIED = [*range(60), *range(69, 130, 10)]  # every second for a minute, then less often
+SUSPECT_PING_TIMES = [*range(60), *range(69, 130, 10)]  # every second for a minute, then less often
 
 
 @pytest.mark.parametrize(
@@ -714,10 +714,10 @@ WORRIED = [*range(60), *range(69, 130, 10)]  # every second for a minute, then l
         ({}, 60, 0, 0, EACH_MINUTE),
         ({}, 60, 0, 1_050, [110]),  # a call has shown that the gateway is up
         ({"our_name": "sbc.example.com"}, 60, 0, 1_050, EACH_MINUTE),
-        ({}, 60, 1, 1_050, WORRIED),
+        ({}, 60, 1, 1_050, SUSPECT_PING_TIMES),
         ({}, 5, 1, 0, [*range(60), *range(64, 130, 5)]),
         ({"probing": PROBE_WHILE_DOWN}, 60, 0, 0, []),
-        ({"probing": PROBE_WHILE_DOWN}, 60, 1, 0, WORRIED),
+        ({"probing": PROBE_WHILE_DOWN}, 60, 1, 0, SUSPECT_PING_TIMES),
         ({"probing": PROBE_NEVER}, 60, 1, 0, []),
     ],
 )
@@ -740,6 +740,6 @@ def test_gateway_is_pinged_when_no_traffic_shows_its_state(
         return found
 
     assert play(down, 1_000.0) == asked
-    if asked == WORRIED:
+    if asked == SUSPECT_PING_TIMES:
         play(0, 2_000.0)
         assert play(1, 3_000.0) == asked, "the gateway has been up in between"

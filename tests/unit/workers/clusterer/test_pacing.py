@@ -24,7 +24,7 @@ from workers.clusterer.process import (
 )
 
 
-def looks(pacing: ReplicationLoopPacer, asked: list[int]) -> list[int]:
+def poll_times(pacing: ReplicationLoopPacer, asked: list[int]) -> list[int]:
     """Return the times at which polls run when they are requested at the times in `asked`."""
     found: list[int] = []
     for moment in asked:
@@ -35,7 +35,7 @@ def looks(pacing: ReplicationLoopPacer, asked: list[int]) -> list[int]:
 
 
 def test_idle_period_allows_burst_then_one_poll_per_millisecond():
-    found = looks(ReplicationLoopPacer(), [1_000] * 10)
+    found = poll_times(ReplicationLoopPacer(), [1_000] * 10)
     saved = TICK_BURST_ALLOWANCE_MS // MIN_TICK_INTERVAL_MS + 1
     assert found[:saved] == [1_000] * saved
     assert found[saved:] == [1_000 + MIN_TICK_INTERVAL_MS * n for n in range(1, 11 - saved)]
@@ -43,7 +43,7 @@ def test_idle_period_allows_burst_then_one_poll_per_millisecond():
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=80).map(sorted))
 def test_polls_never_exceed_burst_plus_one_per_millisecond(asked):
-    found = looks(ReplicationLoopPacer(), asked)
+    found = poll_times(ReplicationLoopPacer(), asked)
     for begin, first in enumerate(found):
         for count, last in enumerate(found[begin:], 1):
             assert count <= (last - first + TICK_BURST_ALLOWANCE_MS) // MIN_TICK_INTERVAL_MS + 1

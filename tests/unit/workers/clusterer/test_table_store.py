@@ -33,7 +33,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
     pair.close()
 
 
-def agree(pair: Pair) -> None:
+def assert_converged(pair: Pair) -> None:
     """Assert that all nodes are synchronized and hold the same data."""
     assert len(pair.roots()) == 1
     assert all(node.cluster.anti_entropy.is_synced() for node in pair.nodes.values())
@@ -57,10 +57,10 @@ def test_local_change_overtaken_by_peer_is_still_replicated(pair):
     node = pair.nodes[1]
     node.cluster.tick(pair.now + 1, pair.wall)
     for _, _, data in node.cluster.drain_outbox():
-        pair.carry(1, 2, data)
+        pair.deliver(1, 2, data)
     pair.run(500)
     assert pair.users(1) == pair.users(2) == {ALICE: [URI_B]}
-    agree(pair)
+    assert_converged(pair)
 
 
 @pytest.mark.parametrize("removed", [False, True])
@@ -83,7 +83,7 @@ def test_unread_local_change_is_replicated_after_merge(pair, removed):
     here = {ALICE: expected, b"carol@example.com": [C[1:-1]]}
     assert pair.users(1) == pair.users(2) == here
     assert pair.nodes[1].cluster.replication.fully_replicated_until_ms > stable
-    agree(pair)
+    assert_converged(pair)
 
 
 @pytest.mark.parametrize("how", ["unregister", "star", "ul_rm", "ul_rm_contact"])
@@ -107,7 +107,7 @@ def test_a_late_registration_does_not_come_back(pair, how):
     assert pair.release()
     pair.run(500)
     assert pair.users(1) == pair.users(2) == {}
-    agree(pair)
+    assert_converged(pair)
 
 
 def test_contact_is_removed_at_node_that_has_not_received_it(pair):
@@ -119,7 +119,7 @@ def test_contact_is_removed_at_node_that_has_not_received_it(pair):
     pair.release()
     pair.run(500)
     assert pair.users(1) == pair.users(2) == {}
-    agree(pair)
+    assert_converged(pair)
 
 
 @pytest.mark.parametrize("known", [0, 1])
@@ -136,11 +136,11 @@ def test_wildcard_removes_contacts_not_yet_replicated(pair, known):
     pair.release()
     pair.run(500)
     assert pair.users(1) == pair.users(2) == {}
-    agree(pair)
+    assert_converged(pair)
     pair.register(2, b"alice", A)
     pair.run(50)
     assert pair.users(1) == pair.users(2) == {ALICE: [URI_A]}
-    agree(pair)
+    assert_converged(pair)
 
 
 def test_returning_node_does_not_restore_removed_bindings(pair):
@@ -159,7 +159,7 @@ def test_returning_node_does_not_restore_removed_bindings(pair):
     pair.run(10_000)
     expected = {b"bob@example.com": [URI_B], b"carol@example.com": [URI_B]}
     assert pair.users(1) == pair.users(2) == expected
-    agree(pair)
+    assert_converged(pair)
 
 
 def test_restart_with_old_table_does_not_restore_removed_bindings(pair):
@@ -174,7 +174,7 @@ def test_restart_with_old_table_does_not_restore_removed_bindings(pair):
     pair.cut = set()
     pair.run(10_000)
     assert pair.users(1) == pair.users(2) == {}
-    agree(pair)
+    assert_converged(pair)
 
 
 def test_a_restart_without_a_table_loses_nothing(pair):
@@ -187,7 +187,7 @@ def test_a_restart_without_a_table_loses_nothing(pair):
     pair.run(10_000)
     assert len(pair.users(2)) == 199
     assert pair.users(1) == pair.users(2)
-    agree(pair)
+    assert_converged(pair)
 
 
 def test_restarted_clusterer_misses_no_changes(pair):
@@ -200,7 +200,7 @@ def test_restarted_clusterer_misses_no_changes(pair):
     pair.run(10_000)
     assert len(pair.users(2)) == 50
     assert pair.users(1) == pair.users(2)
-    agree(pair)
+    assert_converged(pair)
 
 
 def test_nodes_converge_after_change_ring_overrun(tmp_path):
@@ -213,7 +213,7 @@ def test_nodes_converge_after_change_ring_overrun(tmp_path):
     pair.run(10_000)
     assert pair.nodes[1].cluster.outbox.counters["overruns"] == 2
     assert len(pair.users(2)) == 499
-    agree(pair)
+    assert_converged(pair)
     pair.close()
 
 
@@ -229,7 +229,7 @@ def test_tombstones_go_when_every_node_has_them(pair):
     pair.sweep(2)
     assert pair.nodes[1].table.count == pair.nodes[2].table.count == 0
     pair.run(100)
-    agree(pair)
+    assert_converged(pair)
 
 
 def test_expiry_is_not_replicated(pair):
@@ -242,7 +242,7 @@ def test_expiry_is_not_replicated(pair):
     assert pair.sweep(2) == 1
     pair.run(100)
     assert pair.nodes[1].cluster.replication.backlog.next_change_position == head
-    agree(pair)
+    assert_converged(pair)
 
 
 # -- the store alone -------------------------------------------------------------------------------
@@ -316,7 +316,7 @@ def test_change_from_peer_is_not_replicated_again(pair):
     for number in range(2):  # after a local change that has not been read
         pair.register(1, b"u%d" % number, A)
         node.store.merge_peer_record(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
-    assert [node.taken(limit) for limit in (1, 9, 9)] == [1, 1, 0]
+    assert [node.pending_change_count(limit) for limit in (1, 9, 9)] == [1, 1, 0]
     assert node.store.body_before_merge == record()
 
 
@@ -344,8 +344,8 @@ def test_writer_crash_forces_full_rescan(pair):
     assert node.store.has_read_all_changes
     node.ring.append_stripe_change(LOCATION, 3)
     assert not node.store.has_read_all_changes
-    assert node.taken(10) == RESULT_CHANGES_LOST
+    assert node.pending_change_count(10) == RESULT_CHANGES_LOST
     assert node.store.has_read_all_changes
     node.ring.append_stripe_change(99, 3)  # of a table that is not shared
     node.ring.append_change(99, b"x")
-    assert node.taken(10) == 0
+    assert node.pending_change_count(10) == 0

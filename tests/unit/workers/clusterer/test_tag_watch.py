@@ -22,7 +22,7 @@ from workers.runtime.logs import Log
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.sections import Config
 
-ME, OTHER = 1, 2
+LOCAL_NODE, OTHER = 1, 2
 
 
 class Node:
@@ -58,7 +58,7 @@ class Node:
         return self.watch.tick(self.trio.now, WALL + self.trio.now)
 
     @property
-    def acts(self) -> bool:
+    def is_active(self) -> bool:
         return self.page.is_active_for_tag(b"vip")
 
 
@@ -77,8 +77,8 @@ def trio() -> ManualCluster:
 
 
 BACKUP_HERE = SharingTagState(activation_epoch=5 << 16 | OTHER, active_node=OTHER)
-NOBODY = SharingTagState(activation_epoch=5 << 16 | OTHER, active_node=0)
-MINE = SharingTagState(activation_epoch=5 << 16 | ME, active_node=ME)
+NO_HOLDER = SharingTagState(activation_epoch=5 << 16 | OTHER, active_node=0)
+ACTIVE_HERE = SharingTagState(activation_epoch=5 << 16 | LOCAL_NODE, active_node=LOCAL_NODE)
 
 
 @pytest.mark.parametrize(
@@ -90,38 +90,38 @@ MINE = SharingTagState(activation_epoch=5 << 16 | ME, active_node=ME)
         (BACKUP_HERE, True, False, True),  # the address arrives
         (BACKUP_HERE, True, True, None),  # another node was given the tag
         (BACKUP_HERE, False, True, None),
-        (NOBODY, True, True, True),  # this node has restarted and no node is active
-        (NOBODY, False, False, None),
-        (MINE, True, True, None),
-        (MINE, True, None, None),
-        (MINE, False, True, False),  # the address leaves
-        (MINE, False, None, False),  # the address left while no clusterer was running
+        (NO_HOLDER, True, True, True),  # this node has restarted and no node is active
+        (NO_HOLDER, False, False, None),
+        (ACTIVE_HERE, True, True, None),
+        (ACTIVE_HERE, True, None, None),
+        (ACTIVE_HERE, False, True, False),  # the address leaves
+        (ACTIVE_HERE, False, None, False),  # the address left while no clusterer was running
     ],
 )
 def test_a_tag_follows_its_address(tag, here, was_here, decision):
-    assert decide_tag_state(tag, ME, here, was_here) is decision
+    assert decide_tag_state(tag, LOCAL_NODE, here, was_here) is decision
 
 
 def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel):
-    node = Node(ME, trio, log, str(VIP))
-    node.start({2: ManualCluster(tags=()).clusters[ME], 1: trio.clusters[ME]})
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
+    node.start({2: ManualCluster(tags=()).clusters[LOCAL_NODE], 1: trio.clusters[LOCAL_NODE]})
     assert node.watch.address_watch_fd == kernel.fd
     assert not node.tick()
     kernel.local_addresses.add(VIP)
     assert node.tick()
     assert not node.tick()
-    assert node.acts
+    assert node.is_active
     kernel.local_addresses.clear()
     assert node.tick()
-    assert not node.acts
-    assert trio.clusters[ME].sharing_tags.get("vip").active_node == 0
+    assert not node.is_active
+    assert trio.clusters[LOCAL_NODE].sharing_tags.get("vip").active_node == 0
     told = [line.partition("virtual IP ")[2].strip() for line in lines]
     assert told == [f"{what} address={VIP} tag=vip" for what in ("acquired", "lost")]
     assert [line.split()[1] for line in lines] == ["notice", "warning"]
 
 
 def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
-    node = Node(ME, trio, log, str(VIP))
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
     trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER))
     trio.run(500)
     node.tick()
@@ -146,19 +146,19 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
 
 
 def test_no_decision_during_netlink_dump(trio, log, kernel):
-    node = Node(ME, trio, log, str(VIP))
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
     kernel.local_addresses.add(VIP)
     node.tick()
     kernel.local_addresses.clear()
     kernel.is_complete = False
     assert not node.tick()
-    assert node.acts
+    assert node.is_active
 
 
 def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
     kernels = [FakeAddressWatcher(), FakeAddressWatcher()]
     nodes = []
-    for number, each in zip((ME, OTHER), kernels, strict=True):
+    for number, each in zip((LOCAL_NODE, OTHER), kernels, strict=True):
         monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda each=each: each)
         nodes.append(Node(number, trio, log, str(VIP)))
     node, two = nodes
@@ -168,7 +168,7 @@ def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
         node.tick(), two.tick()
         trio.run(400)
         node.tick(), two.tick()
-        return node.acts, two.acts
+        return node.is_active, two.is_active
 
     kernels[0].local_addresses.add(VIP)
     assert turns() == (True, False)
@@ -201,10 +201,10 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
         trio.run(1_000)
         for node in nodes.values():
             node.tick()
-            assert not (address and node.acts)
+            assert not (address and node.is_active)
     is_left = says_so and not address  # a killed node either comes back or loses its address
     assert sum("sharing tag taken over tag=vip node=1" in line for line in lines) == is_left
-    assert (nodes[2].acts, nodes[3].acts) == (
+    assert (nodes[2].is_active, nodes[3].is_active) == (
         is_left and takes_part,
         is_left and not takes_part,  # node 2 was disabled for maintenance
     )
@@ -213,15 +213,15 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
 def test_all_tags_of_all_clusters_are_watched(log, kernel):
     names = ("idle", "kept", "near", "vip")
     second = ManualCluster(tags=names)
-    node = Node(ME, second, log)
-    node.page = SharedClusterState.create(None, ME, names, (1, 2))
-    node.page.set_sharing_tag_state(b"kept", WALL << 16 | ME, True)  # set by the previous clusterer
+    node = Node(LOCAL_NODE, second, log)
+    node.page = SharedClusterState.create(None, LOCAL_NODE, names, (1, 2))
+    node.page.set_sharing_tag_state(b"kept", WALL << 16 | LOCAL_NODE, True)  # set by the previous clusterer
     further = ClusterMembershipSettings.model_validate(
         {"id": 2, "tags": {"near": {"address": str(VIP)}}}
     )
     settings = node.config.cluster.model_copy(update={"further": (further,)})
     node.config = node.config.model_copy(update={"cluster": settings})
-    node.start({1: ManualCluster(tags=()).clusters[ME], 2: second.clusters[ME]})
+    node.start({1: ManualCluster(tags=()).clusters[LOCAL_NODE], 2: second.clusters[LOCAL_NODE]})
     kernel.local_addresses.add(VIP), node.tick()
     second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
@@ -246,77 +246,77 @@ def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
 
 
 def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
-    node = Node(ME, trio, log, str(VIP))
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
     kernel.local_addresses.add(VIP)
     node.tick()
     epoch = node.page.sharing_tag_epoch(b"vip")
-    trio.boot(ME)
+    trio.boot(LOCAL_NODE)
     node.start()
     assert not node.tick()
-    assert node.acts
+    assert node.is_active
     assert node.page.sharing_tag_epoch(b"vip") == epoch
     trio.run(3_000)
     assert not node.tick()
-    assert node.acts
+    assert node.is_active
 
 
 def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kernel):
-    node = Node(ME, trio, log, str(VIP))
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
     kernel.local_addresses.add(VIP)
     node.tick()
-    trio.boot(ME)
+    trio.boot(LOCAL_NODE)
     tags = node.config.cluster.tags
     settings = node.config.cluster.model_copy(update={"tags": {"first": tags["vip"], **tags}})
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({})  # the database is unreachable
     node.tick()
-    assert node.acts
+    assert node.is_active
     kernel.local_addresses.clear()
     epoch = node.page.sharing_tag_epoch(b"vip")
     node.tick(), node.tick()
-    assert (node.acts, node.page.sharing_tag_epoch(b"vip")) == (False, epoch)
+    assert (node.is_active, node.page.sharing_tag_epoch(b"vip")) == (False, epoch)
     assert sum(f"virtual IP lost address={VIP} tag=vip" in line for line in lines) == 1
-    node.clusters[1] = trio.clusters[ME]
+    node.clusters[1] = trio.clusters[LOCAL_NODE]
     node.tick()
-    assert not node.acts
+    assert not node.is_active
     kernel.local_addresses.add(VIP)
     assert node.tick()
-    assert node.acts
+    assert node.is_active
 
 
-@pytest.mark.parametrize("holder", [ME, OTHER, 0])
+@pytest.mark.parametrize("holder", [LOCAL_NODE, OTHER, 0])
 def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, log):
-    node = Node(ME, trio, log)
-    epoch = trio.clusters[holder or ME].activate_sharing_tag("vip", trio.now, WALL + trio.now)
+    node = Node(LOCAL_NODE, trio, log)
+    epoch = trio.clusters[holder or LOCAL_NODE].activate_sharing_tag("vip", trio.now, WALL + trio.now)
     if not holder:
-        epoch = trio.clusters[ME].deactivate_sharing_tag("vip", trio.now, WALL + trio.now)
+        epoch = trio.clusters[LOCAL_NODE].deactivate_sharing_tag("vip", trio.now, WALL + trio.now)
     trio.run(500)
     node.tick()
-    trio.boot(ME)
+    trio.boot(LOCAL_NODE)
     node.start()
     for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
-        assert (node.acts, node.page.sharing_tag_epoch(b"vip")) == (holder == ME, epoch)
-        assert trio.clusters[ME].sharing_tags.get("vip").active_node == holder
+        assert (node.is_active, node.page.sharing_tag_epoch(b"vip")) == (holder == LOCAL_NODE, epoch)
+        assert trio.clusters[LOCAL_NODE].sharing_tags.get("vip").active_node == holder
         trio.run(3_000)
 
 
 def test_restarted_node_is_backup(trio, log):
-    node = Node(ME, trio, log)
-    trio.clusters[ME].activate_sharing_tag("vip", trio.now, WALL + trio.now)
+    node = Node(LOCAL_NODE, trio, log)
+    trio.clusters[LOCAL_NODE].activate_sharing_tag("vip", trio.now, WALL + trio.now)
     trio.run(1_000)
-    assert trio.clusters[OTHER].sharing_tags.get("vip").active_node == ME
-    trio.boot(ME)
-    node = Node(ME, trio, log)  # a new supervisor has made a new page
+    assert trio.clusters[OTHER].sharing_tags.get("vip").active_node == LOCAL_NODE
+    trio.boot(LOCAL_NODE)
+    node = Node(LOCAL_NODE, trio, log)  # a new supervisor has made a new page
     trio.run(3_000)
     node.tick()
-    assert not node.acts
+    assert not node.is_active
     assert trio.clusters[OTHER].sharing_tags.get("vip").active_node == 0
 
 
 def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
-    node = Node(ME, trio, log)
-    cluster = trio.clusters[ME]
+    node = Node(LOCAL_NODE, trio, log)
+    cluster = trio.clusters[LOCAL_NODE]
     cluster.settings = replace(cluster.settings, tables=(), optional_tables=(1, 3))
     node.tick()
     wall = WALL + trio.now
@@ -324,7 +324,7 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
     horizon = cluster.replication.compute_expiry_cutoffs(wall)
     assert node.page.expiry_cutoffs() == (
-        ME,
+        LOCAL_NODE,
         horizon.replica_expiry_grace_s,
         horizon.tombstone_cutoff_version,
     )
@@ -335,8 +335,8 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     assert node.page.fully_replicated_version() >> 16 > wall - 60_000
     cluster.resync_now(trio.now), node.tick()
     assert not node.page.is_synced(1)
-    trio.boot(ME)
-    node.clusters[1] = trio.clusters[ME]
+    trio.boot(LOCAL_NODE)
+    node.clusters[1] = trio.clusters[LOCAL_NODE]
     node.tick()
     assert not node.page.is_synced(1)
 
@@ -346,20 +346,20 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
     younger = ManualCluster(2, tags=(), timers=ClusterTimers(min_tombstone_age_s=3_000))
     younger.skew_ms[OTHER] = 9_000
     trio.run(20_000, 50), younger.run(3_000)
-    node = Node(ME, trio, log)
+    node = Node(LOCAL_NODE, trio, log)
     both = [trio, younger] if is_first else [younger, trio]
-    node.start({number: each.clusters[ME] for number, each in enumerate(both, 1)})
+    node.start({number: each.clusters[LOCAL_NODE] for number, each in enumerate(both, 1)})
     # this cluster needs no tombstones
-    node.clusters[3] = of_counts = ManualCluster(2, tags=()).clusters[ME]
+    node.clusters[3] = of_counts = ManualCluster(2, tags=()).clusters[LOCAL_NODE]
     of_counts.settings = replace(of_counts.settings, tables=(), optional_tables=())
     node.tick()
-    old, new = (each.clusters[ME].replication for each in (trio, younger))
+    old, new = (each.clusters[LOCAL_NODE].replication for each in (trio, younger))
     expected = [each.compute_expiry_cutoffs(WALL + trio.now) for each in (old, new)]
     assert expected[0].replica_expiry_grace_s < expected[1].replica_expiry_grace_s
     assert expected[0].tombstone_cutoff_version > expected[1].tombstone_cutoff_version
     assert old.fully_replicated_version() > new.fully_replicated_version()
     assert node.page.expiry_cutoffs() == (
-        ME,
+        LOCAL_NODE,
         expected[1].replica_expiry_grace_s,
         expected[1].tombstone_cutoff_version,
     )
@@ -371,8 +371,8 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
 
 
 def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
-    node = Node(ME, trio, log)
-    cluster = trio.clusters[ME]
+    node = Node(LOCAL_NODE, trio, log)
+    cluster = trio.clusters[LOCAL_NODE]
     trio.run(20_000, 50)
     node.tick()
     assert node.page.expiry_cutoffs()[2] < node.page.fully_replicated_version()
@@ -393,10 +393,10 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
 def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
     trio = ManualCluster(3)
     trio.run(1_000)
-    node = Node(ME, trio, log)
-    node.start({2: ManualCluster(tags=()).clusters[ME], 1: trio.clusters[ME]})
-    link, trio.clusters[ME].link_by_peer[3].supports_opensips_dialog_ids = (
-        trio.clusters[ME].link_by_peer[OTHER],
+    node = Node(LOCAL_NODE, trio, log)
+    node.start({2: ManualCluster(tags=()).clusters[LOCAL_NODE], 1: trio.clusters[LOCAL_NODE]})
+    link, trio.clusters[LOCAL_NODE].link_by_peer[3].supports_opensips_dialog_ids = (
+        trio.clusters[LOCAL_NODE].link_by_peer[OTHER],
         True,
     )
     sizes = []
@@ -412,7 +412,7 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
 
 
 def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
-    node = Node(ME, trio, log, str(VIP))
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
     assert not node.watch.are_sharing_tags_settled, "the addresses have not been checked yet"
     node.tick()
     assert node.watch.are_sharing_tags_settled
@@ -440,7 +440,7 @@ def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):
         raise OSError(97, "Address family not supported by protocol")
 
     monkeypatch.setattr(module, "NetlinkAddressWatcher", refused)
-    node = Node(ME, trio, log, str(VIP))
+    node = Node(LOCAL_NODE, trio, log, str(VIP))
     assert node.watch.address_watch_fd == -1
     assert not node.tick()
     assert 'cannot monitor local addresses reason="[Errno 97]' in lines[-1]

@@ -60,7 +60,7 @@ class Node:
             self.table = LocationTable.create(self.path, 2_000)
         self.begin()
 
-    def taken(self, limit: int) -> int:
+    def pending_change_count(self, limit: int) -> int:
         """Return the number of changes that the store has to replicate, or LOST."""
         telling = self.cluster.replication.change_encoder
         telling.begin_collecting_changes(0)
@@ -111,9 +111,9 @@ class Pair:
                 node.cluster.tick(self.now, self.wall)
             for node in self.nodes.values():
                 for hop, _, data in node.cluster.drain_outbox():
-                    self.carry(node.number, hop, data)
+                    self.deliver(node.number, hop, data)
 
-    def carry(self, source: int, target: int, data: bytes) -> None:
+    def deliver(self, source: int, target: int, data: bytes) -> None:
         if source in self.cut or target in self.cut:
             return
         if self.held is not None and decode(data).kind == FrameKind.DATA:

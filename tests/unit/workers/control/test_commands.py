@@ -49,7 +49,7 @@ def commands(child: ChildProcessContext) -> CommandRegistry:
     return CommandRegistry(child)
 
 
-def refusal(commands: CommandRegistry, name: str, params: Any) -> tuple[int, str]:
+def command_error(commands: CommandRegistry, name: str, params: Any) -> tuple[int, str]:
     with pytest.raises(CommandError) as caught:
         commands.call(name, params)
     return caught.value.code, str(caught.value)
@@ -154,16 +154,16 @@ def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
 
 def test_trace_parameters_are_limited_to_256_characters(commands):
     for size, named in ((256, "filter"), (257, "id")):
-        assert f": {named} " in refusal(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
+        assert f": {named} " in command_error(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
     assert (
-        ": caller " in refusal(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
+        ": caller " in command_error(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
     )
 
 
 def test_commands_fail_until_process_has_published_status(commands, child):
-    assert refusal(commands, "db_status", []) == (500, "No database is in use")
+    assert command_error(commands, "db_status", []) == (500, "No database is in use")
     page = child.tables.cluster_status = SharedByteString.create(None, 1 << 16)
-    assert refusal(commands, "clusterer_list", []) == (
+    assert command_error(commands, "clusterer_list", []) == (
         500,
         "The clusterer process is not responding",
     )
@@ -245,7 +245,7 @@ def test_every_statistic_has_a_description(commands):
     assert counted <= set(meanings)
 
 
-OF_OPENSIPS_4 = """
+OPENSIPS_4_NAMES = """
 b2b_logic:bridge clusterer:list dialog:end_dlg dialplan:translate dispatcher:set_state domain:reload
 drouting:gw_status load_balancer:resize pike:list ratelimit:dump_pipe rtpengine:show tracer:start
 uac_registrant:list usrloc:show_contact core:help core:log_level core:ps core:uptime core:version
@@ -259,7 +259,7 @@ status_report:status
 
 def test_opensips_4_command_names_are_supported(commands):
     names = commands.call("which", [])
-    assert (set(OF_OPENSIPS_4.split()) <= set(names), names) == (True, sorted(names))
+    assert (set(OPENSIPS_4_NAMES.split()) <= set(names), names) == (True, sorted(names))
 
 
 def test_log_level_applies_to_processes_started_later(commands, child):
@@ -279,7 +279,7 @@ def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
 REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "which"}
 
 
-def answered(endpoint: JsonRpcServer, line: bytes) -> bytes:
+def handle_line(endpoint: JsonRpcServer, line: bytes) -> bytes:
     return bytes(asyncio.run(endpoint.handle_request_line(line)))
 
 
@@ -299,7 +299,7 @@ def answered(endpoint: JsonRpcServer, line: bytes) -> bytes:
     ],
 )
 def test_json_rpc_errors(child, line, code):
-    answer = answered(JsonRpcServer(child), line)
+    answer = handle_line(JsonRpcServer(child), line)
     assert answer.endswith(b"\n")
     error = orjson.loads(answer)["error"]
     assert error["code"] == code
@@ -308,18 +308,18 @@ def test_json_rpc_errors(child, line, code):
 
 def test_json_rpc(child):
     endpoint = JsonRpcServer(child)
-    answer = orjson.loads(answered(endpoint, orjson.dumps(REQUEST)))
+    answer = orjson.loads(handle_line(endpoint, orjson.dumps(REQUEST)))
     assert (answer["jsonrpc"], answer["id"]) == ("2.0", 1)
     assert "ul_dump" in answer["result"]
-    assert orjson.loads(answered(endpoint, orjson.dumps({**REQUEST, "id": None})))["result"]
-    most = answered(endpoint, orjson.dumps([REQUEST] * control.MAX_BATCH_REQUESTS))
+    assert orjson.loads(handle_line(endpoint, orjson.dumps({**REQUEST, "id": None})))["result"]
+    most = handle_line(endpoint, orjson.dumps([REQUEST] * control.MAX_BATCH_REQUESTS))
     assert (len(orjson.loads(most)), most.count(b"\n")) == (control.MAX_BATCH_REQUESTS, 1)
-    assert answered(endpoint, b"\n") == b""
+    assert handle_line(endpoint, b"\n") == b""
     for shape in (b"%b", b"[%b]"):
         for name in (b"which", b"ul_dump"):  # ul_dump runs in a forked process
             notification = b'{"jsonrpc":"2.0","method":"%b"}' % name
-            assert answered(endpoint, shape % notification) == b""
-    batch = answered(endpoint, orjson.dumps([REQUEST, 3, {"jsonrpc": "2.0", "method": "which"}]))
+            assert handle_line(endpoint, shape % notification) == b""
+    batch = handle_line(endpoint, orjson.dumps([REQUEST, 3, {"jsonrpc": "2.0", "method": "which"}]))
     assert [("result" in load, load["id"]) for load in orjson.loads(batch)] == [
         (True, 1),
         (False, None),
@@ -329,7 +329,7 @@ def test_json_rpc(child):
 def test_after_a_reload_commands_know_the_new_domains(child):
     endpoint, asked = JsonRpcServer(child), ["location", "alice@new.example"]
     endpoint.commands.call("ul_add", LEFT)
-    assert refusal(endpoint.commands, "ul_show_contact", asked) == (404, "AOR not found")
+    assert command_error(endpoint.commands, "ul_show_contact", asked) == (404, "AOR not found")
     child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
     child.prepare_reload(child)()
     shown = endpoint.commands.call("ul_show_contact", asked)
@@ -340,33 +340,33 @@ def test_command_wakes_change_ring_readers(child):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
     child.change_ring_reader_waker = ChangeRingReaderWaker(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
-    answered(JsonRpcServer(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
+    handle_line(JsonRpcServer(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
     assert os.eventfd_read(reader) == 1
     os.close(reader)
 
 
 def test_oversized_batch_response_is_an_error(child, monkeypatch):
     monkeypatch.setattr(control, "MAX_RESPONSE_BYTES", 1_000)
-    answer = orjson.loads(answered(JsonRpcServer(child), orjson.dumps([3] * 20)))
+    answer = orjson.loads(handle_line(JsonRpcServer(child), orjson.dumps([3] * 20)))
     assert answer["error"]["message"] == "Response too long: send the requests separately"
 
 
 def test_exception_in_command_returns_json_rpc_error(child, lines):
     endpoint = JsonRpcServer(child)
     endpoint.commands._commands["ps"] = runs_inline(lambda: 1 / 0)
-    answer = orjson.loads(answered(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
+    answer = orjson.loads(handle_line(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
     assert answer["error"]["code"] == -32_603
     assert answer["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
     endpoint.commands._commands["ps"] = runs_inline(
         lambda: load_config(child.config.path.parent / "none")
     )
-    answer = orjson.loads(answered(endpoint, asking("ps", 7)))
+    answer = orjson.loads(handle_line(endpoint, rpc_request("ps", 7)))
     assert (answer["id"], answer["error"]["code"]) == (7, 500)
     assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 0
 
 
-def asking(name: str, number: int) -> bytes:
+def rpc_request(name: str, number: int) -> bytes:
     return orjson.dumps({"jsonrpc": "2.0", "method": name, "id": number})
 
 
@@ -396,10 +396,10 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
 
     async def scenario() -> None:
         waits = [
-            asyncio.create_task(endpoint.handle_request_line(asking("wait", n)))
+            asyncio.create_task(endpoint.handle_request_line(rpc_request("wait", n)))
             for n in range(MAX_FORKS + 1)
         ]
-        assert b"ul_dump" in await endpoint.handle_request_line(asking("which", 1))
+        assert b"ul_dump" in await endpoint.handle_request_line(rpc_request("which", 1))
         assert not any(task.done() for task in waits)
         await asyncio.sleep(0)
         assert len(forks) == MAX_FORKS, "the last command waits for a free fork"
@@ -418,9 +418,9 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
 def test_killed_fork_returns_internal_error(child):
     endpoint = JsonRpcServer(child)
     endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
-    answer = orjson.loads(answered(endpoint, asking("die", 1)))
+    answer = orjson.loads(handle_line(endpoint, rpc_request("die", 1)))
     assert (answer["id"], answer["error"]["code"]) == (1, -32_603)
-    answer = orjson.loads(answered(endpoint, b"[%b]" % asking("die", 1)))
+    answer = orjson.loads(handle_line(endpoint, b"[%b]" % rpc_request("die", 1)))
     assert (answer["id"], answer["error"]["message"]) == (
         None,
         "Internal error: the process that ran the command crashed",
@@ -430,7 +430,7 @@ def test_killed_fork_returns_internal_error(child):
 def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
     endpoint, pids = JsonRpcServer(child), []
     monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
-    assert orjson.loads(answered(endpoint, asking("ul_dump", 1)))["error"]["code"] == -32_603
+    assert orjson.loads(handle_line(endpoint, rpc_request("ul_dump", 1)))["error"]["code"] == -32_603
     with pytest.raises(ChildProcessError):
         os.waitpid(pids[0], os.WNOHANG)
 
@@ -441,21 +441,21 @@ def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
         "who": lambda: [os.getpid(), os.nice(0)],
         "hang": lambda: signal.pause(),
     }
-    pid, niceness = orjson.loads(answered(endpoint, asking("who", 1)))["result"]
+    pid, niceness = orjson.loads(handle_line(endpoint, rpc_request("who", 1)))["result"]
     assert niceness == min(19, os.nice(0) + 5)
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
     endpoint.commands._commands["pid"] = runs_inline(lambda: os.getpid())
-    asked = asking("pid", 1), asking("pid", 1) + b" " * 4_096, b"[%b]" % asking("pid", 1)
-    is_here = [b":%d," % os.getpid() in answered(endpoint, line) for line in asked]
+    asked = rpc_request("pid", 1), rpc_request("pid", 1) + b" " * 4_096, b"[%b]" % rpc_request("pid", 1)
+    is_here = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in asked]
     assert is_here == [True, False, False], "a long or batched request is handled in a fork"
     monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
-    error = orjson.loads(answered(endpoint, asking("hang", 1) + b" " * 80 + b"\t"))["error"]
+    error = orjson.loads(handle_line(endpoint, rpc_request("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: timed out"
     assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])
     assert " " * 80 not in lines[-1]
     monkeypatch.setattr(endpoint, "_execute_line", lambda _: signal.pause())
-    assert orjson.loads(answered(endpoint, b"{" * 5_000))["id"] is None
+    assert orjson.loads(handle_line(endpoint, b"{" * 5_000))["id"] is None
     assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
 
 
@@ -467,7 +467,7 @@ def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
     def beat(_: ChildProcessContext) -> None:
         assert (path.stat().st_mode & 0o777, os.umask(mask)) == (0o660, 0o22)
         client.connect(str(path))
-        client.sendall(asking("ul_dump", 5))
+        client.sendall(rpc_request("ul_dump", 5))
         os.eventfd_write(child.supervisor_liveness_fd, 1)
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: None)
 
@@ -483,7 +483,7 @@ def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
 
 
 def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkeypatch):
-    command = asking("ul_dump", 5)
+    command = rpc_request("ul_dump", 5)
     post = b"POST /mi HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (len(command), command)
     with ExitStack() as stack:
         listeners, clients = {}, []
@@ -517,7 +517,7 @@ def test_full_table_is_reported_and_counted(child):
     for number in range(child.tables.location.capacity):
         commands.call("ul_add", {**ADD, "aor": f"u{number}@example.com", "expires": 600})
     request = {"jsonrpc": "2.0", "id": 1, "method": "ul_add", "params": {**ADD, "expires": 600}}
-    answer = orjson.loads(answered(endpoint, orjson.dumps(request)))
+    answer = orjson.loads(handle_line(endpoint, orjson.dumps(request)))
     assert "holds its 1000 records" in answer["error"]["message"]
     assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 1
 

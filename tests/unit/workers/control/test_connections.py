@@ -41,7 +41,7 @@ from workers.tables.runtime_dir import CONTROL_SOCKET
 
 LIMIT = 100
 LONGEST = b"x" * LIMIT + b"\n"
-MOST = 3
+MAX_CONNECTIONS = 3
 
 
 class EchoServer:
@@ -52,7 +52,7 @@ class EchoServer:
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self.listener.bind(self.path)
         self.listener.listen()
-        self.connections = LimitedConnectionServer("door", MOST, self.echo, log)
+        self.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, self.echo, log)
         self.clients: list[socket.socket] = []
 
     async def echo(self, stream: BufferedSocketStream) -> None:
@@ -106,7 +106,7 @@ async def send_line(client: socket.socket, line: bytes) -> bytes:
 def test_command_fork_closes_inherited_connections(door, child):
     forks = ForkRunner(child)
     forks.servers_to_close_in_fork += [
-        LimitedConnectionServer("nobody", MOST, door.echo, None),
+        LimitedConnectionServer("nobody", MAX_CONNECTIONS, door.echo, None),
         door.connections,
     ]
 
@@ -171,7 +171,7 @@ def test_connection_is_closed_and_logged_if_task_creation_fails(door, lines):
     assert "connection failed of=door reason=MemoryError()" in lines[0]
 
 
-class Forgetful(socket.socket):
+class LeakingListener(socket.socket):
     """Socket that accepts a connection, loses its descriptor and raises MemoryError."""
 
     def accept(self) -> Any:
@@ -182,7 +182,7 @@ class Forgetful(socket.socket):
 def test_memory_error_in_accept_leaks_no_descriptor(door):
     client = door.client()
     before = os.listdir("/proc/self/fd")
-    with Forgetful(fileno=os.dup(door.listener.fileno())) as listener, pytest.raises(MemoryError):
+    with LeakingListener(fileno=os.dup(door.listener.fileno())) as listener, pytest.raises(MemoryError):
         accept_without_fd_leak(listener)
     client.setblocking(True)
     client.settimeout(10.0)
@@ -216,7 +216,7 @@ def test_connection_limit_evicts_least_recently_used(door):
         first, second = door.client(), door.client()
         for client in (first, second, first):
             assert await send_line(client, b"hello\n") == b"hello\n"
-        for _ in range(MOST - 1):
+        for _ in range(MAX_CONNECTIONS - 1):
             assert await send_line(door.client(), b"hello\n") == b"hello\n"
         assert await asyncio.get_running_loop().sock_recv(second, 1) == b""
         assert await send_line(first, b"hello\n") == b"hello\n"
@@ -226,7 +226,7 @@ def test_connection_limit_evicts_least_recently_used(door):
 
 def test_connection_with_failed_authentication_is_evicted_first(door):
     async def scenario() -> None:
-        clients = [door.client() for _ in range(MOST)]
+        clients = [door.client() for _ in range(MAX_CONNECTIONS)]
         for client in clients:
             assert await send_line(client, b"hello\n") == b"hello\n"
         door.connections.mark_for_eviction([*door.connections._tasks_by_stream][-1])
@@ -239,7 +239,7 @@ def test_connection_with_failed_authentication_is_evicted_first(door):
 
 def test_all_connections_can_be_closed_without_waiting(door, lines):
     async def scenario() -> None:
-        clients = [door.client() for _ in range(MOST)]
+        clients = [door.client() for _ in range(MAX_CONNECTIONS)]
         for client in clients:
             assert await send_line(client, b"hello\n") == b"hello\n"
         door.connections.close_all()
@@ -268,14 +268,14 @@ def test_finish_answers_pending_requests_and_stops_reading(door):
                 await asyncio.sleep(0)
             await stream.send(line)
 
-    door.connections = LimitedConnectionServer("door", MOST, slowly, None)
+    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, slowly, None)
     door.open(scenario)
     assert answers == [b"last words\n", b"last words\n" * 2]
 
 
 def test_finish_times_out_on_client_that_does_not_read(door):
     door.connections = LimitedConnectionServer(
-        "door", MOST, lambda stream: stream.send(bytes(1 << 22)), None
+        "door", MAX_CONNECTIONS, lambda stream: stream.send(bytes(1 << 22)), None
     )
     door.client()
     door.open(lambda: door.connections.shutdown_gracefully(0.0))
@@ -405,7 +405,7 @@ def test_client_waits_for_control_socket_and_complete_response(
     if answer == b"":
         with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
             left.bind(str(tmp_path / CONTROL_SOCKET))
-    door.connections = LimitedConnectionServer("door", MOST, reply, log)
+    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
     door.open(scenario)
     door.listener.close()
 
@@ -430,7 +430,7 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_server_frozen", looks.append)
     door = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    door.connections = LimitedConnectionServer("door", MOST, reply, log)
+    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
     with door.listener:
         door.open(scenario)
 
@@ -446,7 +446,7 @@ def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeyp
         assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
 
     door = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    door.connections = LimitedConnectionServer("door", MOST, reply, log)
+    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
     with door.listener:
         door.open(scenario)
 

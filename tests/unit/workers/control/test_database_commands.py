@@ -49,13 +49,13 @@ class Storage:
         self.page = child.tables.storage_status
         self.status = {"databases": [], "flushes": 5, "pending": 0, "written": True}
         self.page.write(orjson.dumps(self.status))
-        self.answers = True
-        self.asked: list[tuple[int, list[bytes | None]]] = []
+        self.responds = True
+        self.queries: list[tuple[int, list[bytes | None]]] = []
 
     def put(self, message: bytes) -> bool:
         query = decode_storage_query(message)
-        self.asked.append((query.kind, list(query.fields)))
-        if self.answers:
+        self.queries.append((query.kind, list(query.fields)))
+        if self.responds:
             self.status["flushes"] += 1  # type: ignore[operator]
             self.page.write(orjson.dumps(self.status))
         return True
@@ -81,7 +81,7 @@ def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monke
     assert refusal() == "No database is available: 3 records not written"
     process.status |= {"pending": 0, "written": False}
     assert refusal() == "No database is available: 0 records not written"
-    process.answers = False
+    process.responds = False
     monkeypatch.setattr(storage, "FLUSH_TIMEOUT_S", 0.01)
     assert refusal() == "The storage process is not responding"
 
@@ -96,13 +96,13 @@ def test_dlg_db_sync_fails_when_dialogs_are_not_stored(child, process):
     child.config = child.config.model_copy(update={"dialog": off})
     with pytest.raises(CommandError, match="db_mode is none"):
         CommandRegistry(child).call("dlg_db_sync", [])
-    assert not process.asked
+    assert not process.queries
 
 
 # -- `sipherd db check` on a database that OpenSIPS has used ---------------------------------------
 
 
-FITTING: dict[str, dict[str, Any]] = {
+MATCHING_SETTINGS: dict[str, dict[str, Any]] = {
     "storage": {"mode": "single-instance-sql-write-through"},
     "registrar": {"max_contacts": 3, "min_expires": 50, "short_expires": "raise"},
     "dialog": {
@@ -198,13 +198,13 @@ def used_by_opensips(directory: Path) -> str:
 )
 def test_each_setting_that_differs_from_opensips_is_reported(tmp_path, section, changed, sentence):
     url = used_by_opensips(tmp_path)
-    config = Config.model_validate(FITTING | {section: FITTING[section] | changed})
+    config = Config.model_validate(MATCHING_SETTINGS | {section: MATCHING_SETTINGS[section] | changed})
     found = find_opensips_differences(url, config)
     assert len(found) == (sentence is not None), found
     assert sentence is None or found[0].startswith(sentence)
 
 
-REFUSING = {"registrar": FITTING["registrar"] | {"short_expires": "refuse"}}
+REFUSING = {"registrar": MATCHING_SETTINGS["registrar"] | {"short_expires": "refuse"}}
 NO_DB = {"storage": {"mode": "single-instance-no-db"}, "dialog": {}}
 ANOTHER_CALL = (
     "CREATE TABLE other AS SELECT * FROM dialog; UPDATE other SET dlg_id = (1 << 62) + 8; "
@@ -221,19 +221,19 @@ ANOTHER_CALL = (
         ("UPDATE location SET last_modified = '0000-00-00'", REFUSING, []),
         (
             "UPDATE location SET domain = contact",
-            {"registrar": FITTING["registrar"] | {"max_contacts": 1}},
+            {"registrar": MATCHING_SETTINGS["registrar"] | {"max_contacts": 1}},
             [],
         ),
         (
             "UPDATE location SET domain = '' WHERE contact = 'sip:0'",
-            {"storage": FITTING["storage"] | {"use_domain": False}},
+            {"storage": MATCHING_SETTINGS["storage"] | {"use_domain": False}},
             ["2 contacts have a domain"],
         ),
         ("UPDATE location SET domain = '' WHERE contact = 'sip:0'", {}, ["1 contacts have no"]),
         ("UPDATE dialog SET profiles = CAST(profiles AS BLOB)", {}, []),
         (
             f"{ANOTHER_CALL}; UPDATE dialog SET caller_sock = 'udp:192.0.2.3:' || (dlg_id & 9)",
-            {"dialog": FITTING["dialog"] | {"hash_size": 1_024}},  # no size fits both calls
+            {"dialog": MATCHING_SETTINGS["dialog"] | {"hash_size": 1_024}},  # no size fits both calls
             ["calls came in at udp:192.0.2.3:1", "calls came in at udp:192.0.2.3:8"],
         ),
         ("UPDATE dialog SET dlg_id = 1 << 62, caller_sock = 'tcp:192.0.2.9:5060'", {}, []),
@@ -245,7 +245,7 @@ def test_only_rows_that_would_behave_differently_are_counted(tmp_path, change, s
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         for statement in change.split("; "):
             plain.execute(statement, {"ours": KV_STORE_PREFIX})
-    found = find_opensips_differences(url, Config.model_validate(FITTING | settings))
+    found = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS | settings))
     assert [each[: len(said)] for each, said in zip(found, sentences, strict=True)] == sentences
 
 
@@ -255,7 +255,7 @@ def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
     call = name.decode(), opensips_hash(name) & 8_191  # the hash is the same for a size of 32,768
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE dialog SET callid = ?, dlg_id = ? << 32", call)
-    (told,) = find_opensips_differences(url, Config.model_validate(FITTING))
+    (told,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
     assert told.endswith("[dialog] hash_size = 8192")
 
 
@@ -264,9 +264,9 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE location SET domain = NULL")
         plain.execute("DROP TABLE dialog")  # not every server tracks dialogs
-    (told,) = find_opensips_differences(url, Config.model_validate(FITTING))
+    (told,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
     assert told.startswith("3 contacts have no domain: set [storage] use_domain = false")
-    without = FITTING | {"storage": FITTING["storage"] | {"use_domain": False}}
+    without = MATCHING_SETTINGS | {"storage": MATCHING_SETTINGS["storage"] | {"use_domain": False}}
     assert find_opensips_differences(url, Config.model_validate(without)) == []
 
 
@@ -317,8 +317,8 @@ def test_unreachable_server_error_hides_password(tmp_path):
         check_database(f"mysql+mysqldb://us:secret@localhost/x?unix_socket={tmp_path}/none")
 
 
-SPARE = ["dialplan", *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules"))]
-SPARE += ["registrant", "rtpengine"]  # optional tables
+OPTIONAL_TABLES = ["dialplan", *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules"))]
+OPTIONAL_TABLES += ["registrant", "rtpengine"]  # optional tables
 
 
 def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
@@ -328,10 +328,10 @@ def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
     with closing(sqlite3.connect(tmp_path / "old.db")) as plain, plain:
         plain.execute("UPDATE version SET table_version = 7 WHERE table_name = 'location'")
         plain.execute(f"DROP INDEX {index}")
-        for table in SPARE:
+        for table in OPTIONAL_TABLES:
             plain.execute(f"DROP TABLE {table}")
             plain.execute("DELETE FROM version WHERE table_name = ?", (table,))
     assert check_database(url) == [f"table location has version 7, not {number}"]
     done = [f"table location set to version {number}", f"index {index} of location created"]
-    assert upgrade_tables(url) == [*(f"table {table} created" for table in SPARE), *done]
+    assert upgrade_tables(url) == [*(f"table {table} created" for table in OPTIONAL_TABLES), *done]
     assert check_database(url) == upgrade_tables(url) == []

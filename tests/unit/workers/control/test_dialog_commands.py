@@ -45,7 +45,7 @@ def config(config: Config) -> Config:
     return Config.model_validate({**kept, "dialog": dialog})
 
 
-class Desk:
+class DialogCommands:
     """Control commands on a dialog table with three calls: anna, ben and carl."""
 
     def __init__(self, child: ChildProcessContext) -> None:
@@ -79,10 +79,10 @@ class Desk:
             record.key, 0, encode(record), 2**31, dialog_gauge_increment(state)
         )
 
-    def ask(self, name: str, **params: object) -> object:
+    def call(self, name: str, **params: object) -> object:
         return self.commands.call(name, params)
 
-    def refused(self, name: str, **params: object) -> tuple[int, str]:
+    def error_of(self, name: str, **params: object) -> tuple[int, str]:
         with pytest.raises(CommandError) as refusal:
             self.commands.call(name, params)
         return refusal.value.code, str(refusal.value)
@@ -103,13 +103,13 @@ class Desk:
 
 
 @pytest.fixture
-def desk(child: ChildProcessContext) -> Desk:
-    return Desk(child)
+def desk(child: ChildProcessContext) -> DialogCommands:
+    return DialogCommands(child)
 
 
 def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
     asked = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
-    assert desk.ask("dlg_end_dlg", **asked) == "OK"
+    assert desk.call("dlg_end_dlg", **asked) == "OK"
     record = desk.record(b"anna")
     assert record.flags & at.FLAG_END_REQUESTED
     assert record.end_reason == EndReason.MI_TERMINATION
@@ -124,7 +124,7 @@ def joined(record: DialogRecord, here: CallEndpoint, there: CallEndpoint) -> boo
     return True
 
 
-def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
+def bridge(desk: DialogCommands, *names: bytes, as_caller: bool = False) -> list[Dialog]:
     """Bridge the callers of two calls, or with `as_caller` their callees."""
     tracker = create_dialog_tracker(desk.child, HybridClock(7))
     assert tracker is not None
@@ -137,9 +137,9 @@ def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
 
 def test_b2b_session_is_named_after_older_call_and_ends_with_either(desk):
     desk.add(b"dora", 4, ago_ms=9)  # older than anna's call despite its higher number
-    anna, dora = join(desk, b"anna", b"dora", as_caller=True)
+    anna, dora = bridge(desk, b"anna", b"dora", as_caller=True)
     assert dora.set_variable(b"scenario", b"desk")
-    (shown,) = desk.ask("b2b_list")["Tuples"]
+    (shown,) = desk.call("b2b_list")["Tuples"]
     assert (shown["id"], shown["key"], shown["scenario"]) == (4, "7.10.4", "desk")
     assert shown["lifetime"] == ANSWERED + 240
     assert [(each["from_uri"], each["to_uri"]) for each in shown["CLIENTS"]] == [
@@ -147,14 +147,14 @@ def test_b2b_session_is_named_after_older_call_and_ends_with_either(desk):
         ("sip:anna@example.com", "sip:1@b.example"),
     ]
     anna.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    assert desk.ask("b2b_list") == {"Tuples": []}
+    assert desk.call("b2b_list") == {"Tuples": []}
 
 
 @pytest.mark.parametrize(("flag", "leaves"), [(None, b"ben"), (0, b"ben"), (1, b"anna")])
 @pytest.mark.parametrize("named", ["anna", "ben", "anna;tag-anna;bob", "ben;tag-ben;bob"])
 def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
-    join(desk, b"anna", b"ben")
-    (shown,) = desk.ask("b2b_list")["Tuples"]
+    bridge(desk, b"anna", b"ben")
+    (shown,) = desk.call("b2b_list")["Tuples"]
     anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
     sides = [(each["key"], each["peer"], each["type"]) for each in shown["BRIDGE_ENTITIES"]]
     assert (shown["state"], sides) == (
@@ -162,15 +162,15 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
         [(anna, ben, LEG_TYPE_SERVER), (ben, anna, LEG_TYPE_SERVER)],
     )
     call = {"dialog_id": f"call-{named}", "new_uri": "sip:dora@example.com"}
-    assert desk.ask("b2b_bridge", **call, flag=flag) == "OK"
+    assert desk.call("b2b_bridge", **call, flag=flag) == "OK"
     if flag is None and ";" in named:  # the ID names a specific leg
         leaves = named.partition(";")[0].encode()
     (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.transfer_state)
     assert moved.call_id == b"call-" + leaves
     assert abs(moved.next_check_at - time.time()) < 60
-    assert desk.ask("b2b_list")["Tuples"][0]["state"] == SESSION_STATE_BRIDGING
+    assert desk.call("b2b_list")["Tuples"][0]["state"] == SESSION_STATE_BRIDGING
     for again in (0, 1):
-        assert desk.refused("b2b_bridge", **call, flag=again)[0] == 409, (
+        assert desk.error_of("b2b_bridge", **call, flag=again)[0] == 409, (
             "only one bridge operation at a time"
         )
 
@@ -186,7 +186,7 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
 )
 def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, stays):
     desk.add(b"dora", 4, state, owner)
-    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert desk.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
     record = desk.record(b"dora")
     assert record.flags & at.FLAG_END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
@@ -203,7 +203,7 @@ def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
     assert desk.table.commit(
         call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
     )
-    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert desk.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert desk.record(b"dora").version > call.version
 
 
@@ -219,18 +219,18 @@ def test_dlg_end_dlg_retries_after_concurrent_change(desk, monkeypatch):
         return want_end(record, now)
 
     monkeypatch.setattr(dialog_base, "mark_for_termination", overtaken)
-    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert desk.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert desk.record(b"dora").flags & at.FLAG_END_REQUESTED
 
 
 def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch):
     def overtaken(_: int) -> str:
         monkeypatch.undo()
-        assert desk.ask("b2b_bridge", dialog_id="call-anna", new_uri="sip:first@x.y") == "OK"
+        assert desk.call("b2b_bridge", dialog_id="call-anna", new_uri="sip:first@x.y") == "OK"
         return "late"
 
     monkeypatch.setattr("secrets.token_hex", overtaken)
-    assert desk.refused("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
+    assert desk.error_of("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
     assert b"sip:first@x.y" in desk.record(b"anna").transfer_state
 
 
@@ -246,26 +246,26 @@ def test_ambiguous_call_id_selects_first_call(desk):
     desk.add(b"zoe", 7)
     desk.add(b"dora", 5, DialogState.EARLY, tag=b"of a transfer")
     desk.add(b"dora", 6, ago_ms=9)
-    assert desk.ask("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
+    assert desk.call("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
     for name in ("anna", "zoe", "dora"):
-        assert desk.ask("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
+        assert desk.call("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
         assert desk.record(name.encode()).flags & at.FLAG_END_REQUESTED
 
 
 def test_scenario_with_oversized_context_leaves_no_dialog(desk):
     asked = {"scenario_id": "desk", "entity1": "a,sip:a@example.com,Ann", "entity2": "b,sip:b@x.y"}
-    assert desk.refused("b2b_trigger_scenario", **asked, context=f"a={'x' * 70_000}")[0] == 503
-    assert len(desk.ask("dlg_list")["Dialogs"]) == 3
+    assert desk.error_of("b2b_trigger_scenario", **asked, context=f"a={'x' * 70_000}")[0] == 503
+    assert len(desk.call("dlg_list")["Dialogs"]) == 3
 
 
 @pytest.mark.parametrize("renegotiates", [False, True])
 def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     dialog = child.config.dialog.model_copy(update={"renegotiate": renegotiates})
     child.config = child.config.model_copy(update={"dialog": dialog})
-    desk = Desk(child)
+    desk = DialogCommands(child)
     music = "sip:music@example.com"
     given = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
-    assert desk.ask("b2b_bridge", **given) == "OK"
+    assert desk.call("b2b_bridge", **given) == "OK"
     plan = TransferState.decode(desk.record(b"anna").transfer_state)
     assert (plan.needs_transferee_offer, plan.moh_uri, plan.control_command) == (
         renegotiates,
@@ -273,8 +273,8 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
         b"b2b_bridge",
     )
     parties = {"entity1": "a,sip:a@example.com,Doe, Ann", "entity2": "b,sip:b@example.com, Ben"}
-    assert desk.ask("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
-    (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
+    assert desk.call("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
+    (call,) = (each for each in desk.call("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
     plan = TransferState.decode(
         (record := decode(key, desk.table.read_with_commit_stamp(key)[0])).transfer_state
@@ -309,7 +309,7 @@ def test_profile_is_shown_as_replicated_if_peers_share_it(desk, content, told):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": [content]}
     cluster = ClusterSettings.model_validate(pair)
     desk.child.config = desk.child.config.model_copy(update={"cluster": cluster})
-    assert desk.ask("profile_get_size", profile="all")["Profile"]["replicated"] == told
+    assert desk.call("profile_get_size", profile="all")["Profile"]["replicated"] == told
 
 
 @pytest.mark.parametrize("shown", ['Anna"', "Anna\\", "An\nna"])
@@ -322,7 +322,7 @@ def test_display_name_that_breaks_quoting_is_rejected(shown):
 
 
 def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
-    desk = Desk(child)
+    desk = DialogCommands(child)
     tracker = create_dialog_tracker(child, HybridClock())
     assert tracker is not None
     for level in ("info", "debug"):
@@ -348,24 +348,24 @@ def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
 
 def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
     for name in ("anna", "ben", "carl"):
-        desk.ask("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
+        desk.call("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
     ended = []
     monkeypatch.setattr(
         ChildProcessContext, "heartbeat", lambda _: ended.append(len(desk.internal_messages()))
     )
-    assert desk.ask("profile_end_dlgs", profile="all") == "OK"
+    assert desk.call("profile_end_dlgs", profile="all") == "OK"
     assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "heartbeats are also sent during the search"
 
 
 def test_oversized_variable_or_headers_are_rejected_without_change(desk):
     long = "x" * 70_000
     variable = {"dlg_val_name": "a", "dlg_val_value": long, "DID": "call-anna"}
-    assert desk.refused("dlg_push_var", **variable) == (
+    assert desk.error_of("dlg_push_var", **variable) == (
         -32_602,
         "The variable does not fit into the dialog",
     )
     headers = {"dialog_id": "call-anna", "extra_hdrs": f"X: {long}"}
-    assert desk.refused("dlg_end_dlg", **headers) == (
+    assert desk.error_of("dlg_end_dlg", **headers) == (
         -32_602,
         "The extra headers do not fit into the dialog",
     )
@@ -373,20 +373,20 @@ def test_oversized_variable_or_headers_are_rejected_without_change(desk):
 
 
 def test_gateway_profile_is_not_listed_without_gateways(desk):
-    assert desk.ask("list_all_profiles") == {"Profiles": [{"name": "all", "has value": False}]}
+    assert desk.call("list_all_profiles") == {"Profiles": [{"name": "all", "has value": False}]}
 
 
 def test_unanswered_call_with_non_utf_8_call_id_is_listed(desk):
     record = DialogRecord(dialog_key(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
     assert desk.table.commit(record.key, 0, encode(record), 2**31, 0)
-    shown = desk.ask("dlg_list", callid="call-\\xff")["Dialog"]
+    shown = desk.call("dlg_list", callid="call-\\xff")["Dialog"]
     assert (shown["callee_cseq"], shown["CALLEES"]) == ("0", [])
 
 
 def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
     for named in ("call-anna", "call-ben;tag-ben;bob"):
-        assert desk.ask("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
-    assert desk.ask("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
+        assert desk.call("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
+    assert desk.call("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
     plans = [
         TransferState.decode(desk.record(name).transfer_state)
         for name in (b"anna", b"ben", b"carl")
@@ -402,4 +402,4 @@ def test_b2bua_call_is_listed_as_b2b_session(desk):
     assert desk.table.commit(
         call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
     )
-    assert [each["key"] for each in desk.ask("b2b_list")["Tuples"]] == ["7.10.2"]
+    assert [each["key"] for each in desk.call("b2b_list")["Tuples"]] == ["7.10.2"]

@@ -88,7 +88,7 @@ def pages(child: ChildProcessContext) -> HealthSources:
     return get_health_sources(tables)
 
 
-def says(pages: HealthSources, later_ms: int = 0) -> tuple[int, str]:
+def status_and_reason(pages: HealthSources, later_ms: int = 0) -> tuple[int, str]:
     found = evaluate_health(pages, NOW + later_ms, WALL + later_ms)
     return int(found.status), found.reason
 
@@ -98,16 +98,16 @@ def test_first_worker_row_matches_supervisor_layout():
 
 
 def test_a_server_serves_once_a_worker_does(child, pages):
-    assert says(pages) == (0, "serving")
+    assert status_and_reason(pages) == (0, "serving")
     pages.process_table.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
-    assert says(pages) == (0, "serving")
+    assert status_and_reason(pages) == (0, "serving")
     for place in (0, 1):
         pages.worker_table.reset_phase(place)
         pages.process_table.claim_row(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
         pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW)
-    assert says(pages) == (1, "not serving: the server is starting")
+    assert status_and_reason(pages) == (1, "not serving: the server is starting")
     pages.worker_table.set_stopping()
-    assert says(pages) == (1, "not serving: the server is stopping")
+    assert status_and_reason(pages) == (1, "not serving: the server is stopping")
 
 
 def test_missing_heartbeats_are_reported(pages):
@@ -121,23 +121,23 @@ def test_missing_heartbeats_are_reported(pages):
         pages.process_table.claim_row(leaving, 52, "udp worker 3", 1_001),
         pages.process_table.record_heartbeat(leaving, 1),
     )
-    assert says(pages, 599)[0] == 0
-    assert says(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
+    assert status_and_reason(pages, 599)[0] == 0
+    assert status_and_reason(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
     pages.process_table.record_heartbeat(0, NOW + 400)  # so only the workers are busy
-    assert says(pages, 800)[0] == 0
-    assert says(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
+    assert status_and_reason(pages, 800)[0] == 0
+    assert status_and_reason(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
     pages.process_table.record_heartbeat(FIRST_WORKER_ROW, NOW + 1_900)
-    assert says(pages, 1_899)[0] == 0
-    assert says(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
+    assert status_and_reason(pages, 1_899)[0] == 0
+    assert status_and_reason(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
     for place in (0, 1):
         pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW + 10_400)
-    assert says(pages, 10_399)[0] == 0
-    assert "the supervisor is frozen" in says(pages, 10_400)[1]
+    assert status_and_reason(pages, 10_399)[0] == 0
+    assert "the supervisor is frozen" in status_and_reason(pages, 10_400)[1]
 
 
 def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
     pages.process_table.claim_row(0, 49, "supervisor", 1_001)
-    assert says(pages, 899) == says(pages, -5_000) == (0, "serving")
+    assert status_and_reason(pages, 899) == status_and_reason(pages, -5_000) == (0, "serving")
     last = MAX_WORKER_SLOTS - 1
     (
         pages.worker_table.init_slot(last, 1, WorkerCommand.SERVE),
@@ -145,13 +145,13 @@ def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
     )
     pages.process_table.claim_row(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
     pages.process_table.record_heartbeat(FIRST_WORKER_ROW + last, NOW - 3_000)
-    assert says(pages) == (1, "not serving: no heartbeat from the last for 3.0 s")
+    assert status_and_reason(pages) == (1, "not serving: no heartbeat from the last for 3.0 s")
 
 
 def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
     for place in (0, 1):
         pages.process_table.release_row(FIRST_WORKER_ROW + place)
-    assert says(pages, 5_000) == (1, "not serving: the server is starting")
+    assert status_and_reason(pages, 5_000) == (1, "not serving: the server is starting")
 
 
 def database(state: str, loaded: bool) -> bytes:
@@ -177,11 +177,11 @@ def database(state: str, loaded: bool) -> bytes:
 def test_health_depends_on_database_load_state(child, pages, page, status, why):
     if page:
         pages.storage_status.write(page)
-    assert says(pages) == (0, "serving"), (
+    assert status_and_reason(pages) == (0, "serving"), (
         "without a database, the status is left over from an earlier run"
     )
     pages.process_table.claim_row(1, 40, "storage", 1_001)
-    assert says(pages) == (status, why)
+    assert status_and_reason(pages) == (status, why)
     assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
     commands = CommandRegistry(child)
     if status == 1:
@@ -209,12 +209,12 @@ def test_health_reflects_cluster_synchronization(child, pages, status, peer, why
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
     page = child.tables.cluster_status = SharedByteString.create(None)
     pages = get_health_sources(child.tables)
-    assert says(pages)[1].endswith("the other nodes have not been contacted yet")
+    assert status_and_reason(pages)[1].endswith("the other nodes have not been contacted yet")
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": each} for each in (others, cluster)]
     page.write(json.dumps({"at": WALL, "clusters": clusters}).encode())
     said = f"serving, but not synchronised: {why}" if why else "serving"
-    assert says(pages) == (2 if why else 0, said)
+    assert status_and_reason(pages) == (2 if why else 0, said)
     assert evaluate_health(pages, NOW, WALL + 5_000) == evaluate_health(pages, NOW, WALL)
     assert "no cluster status update for 5 s" in evaluate_health(pages, NOW, WALL + 5_001).reason
 
@@ -226,7 +226,7 @@ def test_possible_split_brain_is_reported(pages):
     tags.append({"Tag": "day", "State": "active"})
     page = type(pages.storage_status).create()
     page.write(json.dumps({"at": WALL, "clusters": [{"status": status, "tags": tags}]}).encode())
-    assert says(pages._replace(cluster_status=page))[1].endswith(
+    assert status_and_reason(pages._replace(cluster_status=page))[1].endswith(
         "node 2 is unreachable for 9 s, and vip, day may be active on both nodes (split brain)"
     )
 
@@ -268,11 +268,11 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
 
 
 class Waiter:
-    """Fake environment of a waiting CLI command; `then` maps the n-th sleep to an action."""
+    """Fake environment of a waiting CLI command; `actions_by_sleep` maps the n-th sleep to an action."""
 
     def __init__(self, child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
         self.directory, self.slept, self.signals = child.config.node.runtime_dir, 0, []
-        self.lock, self.then = lock_runtime_dir(self.directory), {}
+        self.lock, self.actions_by_sleep = lock_runtime_dir(self.directory), {}
         monkeypatch.setattr(time, "sleep", self.sleep)
         monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
         monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
@@ -281,7 +281,7 @@ class Waiter:
     def sleep(self, _: float) -> None:
         self.slept += 1
         assert self.slept < 99
-        self.then.get(self.slept, lambda: None)()
+        self.actions_by_sleep.get(self.slept, lambda: None)()
 
     def end(self) -> None:
         fcntl.flock(self.lock, fcntl.LOCK_UN)
@@ -316,8 +316,8 @@ def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
         )
     if state != "frozen":  # the lock file is briefly empty
         write = (waiter.directory / LOCK_FILE).write_text
-        waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
-    waiter.then[4] = waiter.end
+        waiter.actions_by_sleep = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
+    waiter.actions_by_sleep[4] = waiter.end
     stop_server(waiter.directory, 0.3)
     assert waiter.signals == [(at, os.getpid(), number) for at, number in signals]
 
@@ -328,7 +328,7 @@ def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
         raise ProcessLookupError
 
     monkeypatch.setattr(os, "kill", gone)
-    waiter.then = {1: partial((waiter.directory / LOCK_FILE).write_text, "4242"), 3: waiter.end}
+    waiter.actions_by_sleep = {1: partial((waiter.directory / LOCK_FILE).write_text, "4242"), 3: waiter.end}
     stop_server(waiter.directory)
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
@@ -352,14 +352,14 @@ def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
 def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
     page = child.tables.reload_outcome
     ReloadOutcome(5, 4).write(page)  # a reload is in progress
-    waiter.then[1] = partial(ReloadOutcome(6, 5, 8).write, page)
-    waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
+    waiter.actions_by_sleep[1] = partial(ReloadOutcome(6, 5, 8).write, page)
+    waiter.actions_by_sleep[2] = partial(ReloadOutcome(6, 6, 9).write, page)
     assert reload_server(waiter.directory).edition == 9
     assert waiter.signals == [(0, os.getpid(), signal.SIGHUP)]
     with pytest.raises(ServerNotResponding, match="has not responded for 2 s"):
         reload_server(waiter.directory, 2.0)
     assert waiter.slept == 2 + 16
-    waiter.then[19] = waiter.end
+    waiter.actions_by_sleep[19] = waiter.end
     with pytest.raises(ServerNotRunning, match="the server has exited"):
         reload_server(waiter.directory)
 
@@ -385,8 +385,8 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     assert (next(heard).status, waiter.slept) == (HealthStatus.SERVING, 1)
     waiter.slept = 0
     (file := waiter.directory / "s.toml").write_text('node.runtime_dir = "."')
-    waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.worker_table.set_stopping}
-    waiter.then[40] = lambda: 1 / 0  # ends the watch
+    waiter.actions_by_sleep = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.worker_table.set_stopping}
+    waiter.actions_by_sleep[40] = lambda: 1 / 0  # ends the watch
     with open(waiter.directory / "heard", "w") as heard, redirect_stdout(heard):
         assert quick_commands.pid(file) == 0
         with pytest.raises(ZeroDivisionError):
@@ -673,7 +673,7 @@ def test_message_counters_and_latency_histograms(whole):
     assert found["sipherd_message_seconds_bucket kind=INVITE le=0.0001"] == 1
 
 
-PROC = """\
+PROC_NET_UDP = """\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid inode drops
  123: 0100007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 25 2 0 17
  124: 0100007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 26 2 0 5
@@ -684,7 +684,7 @@ garbage
 
 def test_drops_by_listener(monkeypatch):
     monkeypatch.setattr(metrics, "PROC_NET_UDP_FILES", (Path("/a"), Path("/b")))
-    monkeypatch.setattr(metrics, "read_proc_file", lambda path: PROC)
+    monkeypatch.setattr(metrics, "read_proc_file", lambda path: PROC_NET_UDP)
     family = metrics.collect_kernel_drops([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
     assert {sample.labels["listener"]: sample.value for sample in family.samples} == {
         "127.0.0.1:5060": 2 * 22,

@@ -26,11 +26,11 @@ from workers.settings.value_types import Endpoint
 LOCAL = "127.0.0.1:9100"
 
 
-def login(words: str) -> str:
+def basic_auth(words: str) -> str:
     return "Basic " + base64.b64encode(words.encode()).decode()
 
 
-def asked(
+def http_request(
     child: Any, first: str, headers: dict[str, str], body: bytes = b"", **settings: Any
 ) -> tuple[int, bytes]:
     """Send a request and return the response status and body; commands are only echoed."""
@@ -52,18 +52,18 @@ def asked(
     ("said", "status"),
     [
         (None, 401),
-        (login("noc:nighté"), 200),
-        (login("noc:nigh"), 401),
-        (login("sipherd:nighté"), 401),
-        (login("noc:"), 401),
-        (login("noc:nighté").lower(), 401),
+        (basic_auth("noc:nighté"), 200),
+        (basic_auth("noc:nigh"), 401),
+        (basic_auth("sipherd:nighté"), 401),
+        (basic_auth("noc:"), 401),
+        (basic_auth("noc:nighté").lower(), 401),
     ],
 )
 @pytest.mark.parametrize("first", ["POST /mi", "GET /"])
 def test_commands_require_correct_password(child, monkeypatch, lines, first, said, status):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
     headers = {"Host": LOCAL} | ({"Authorization": said} if said else {})
-    found, body = asked(child, first, headers, b"{}", username="noc", password="nighté")
+    found, body = http_request(child, first, headers, b"{}", username="noc", password="nighté")
     assert found == status
     assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
     assert len(lines) == (status == 401 and said is not None)
@@ -100,9 +100,9 @@ def test_commands_require_correct_password(child, monkeypatch, lines, first, sai
 )
 def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, status):
     monkeypatch.setattr(socket, "gethostname", lambda: "Node.Example.net")
-    assert asked(child, first, headers, b"end=1.2.3", changes=True)[0] == status
+    assert http_request(child, first, headers, b"end=1.2.3", changes=True)[0] == status
     if first == "POST /" and status == 409:
-        assert asked(child, first, headers, b"end=1.2.3")[0] == 405, "changes are disabled"
+        assert http_request(child, first, headers, b"end=1.2.3")[0] == 405, "changes are disabled"
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, 
         ("GET /mi HTTP/1.1", "Allow: POST"),
         ("POST / HTTP/1.1", "Allow: GET"),
         ("GET / HTTP/1.1", 'WWW-Authenticate: Basic realm="sipherd"'),
-        (f"GET / HTTP/1.1\r\nAuthorization: {login('noc:ni:ght')}", "WWW-Authenticate: Basic "),
+        (f"GET / HTTP/1.1\r\nAuthorization: {basic_auth('noc:ni:ght')}", "WWW-Authenticate: Basic "),
     ],
 )
 def test_rejection_has_header_that_says_what_is_accepted(child, lines, monkeypatch, request_, told):
@@ -220,24 +220,24 @@ def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatc
     pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
     assert asyncio.run(endpoint.handle_request(b"/", b"q=\xff")).status == 303
-    assert b"<h2>Phones</h2>" in asked(child, "GET /?phones=", {})[1]
-    assert b"<title>who?</title>" in asked(child, "GET /?q=who?", {})[1]
-    assert asked(child, "HEAD /?" + "a&" * 20, {}) == (400, b"")
-    refused = asked(
+    assert b"<h2>Phones</h2>" in http_request(child, "GET /?phones=", {})[1]
+    assert b"<title>who?</title>" in http_request(child, "GET /?q=who?", {})[1]
+    assert http_request(child, "HEAD /?" + "a&" * 20, {}) == (400, b"")
+    refused = http_request(
         child, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
     )
     assert refused[0] == 409
     assert refused[1] not in (b"\n", b"Conflict\n"), "the body has the command's error"
-    assert asked(child, "POST /mi", {}, b" \n")[0] == 400
-    assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "too many form fields"
+    assert http_request(child, "POST /mi", {}, b" \n")[0] == 400
+    assert http_request(child, "GET /?" + "a&" * 20, {})[0] == 400, "too many form fields"
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: 1 / 0)
-    assert asked(child, "GET /", {}) == (
+    assert http_request(child, "GET /", {}) == (
         500,
         b"The status page is unavailable: the process that ran the command crashed.\n",
     )
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
     monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
-    assert asked(child, "GET /", {}) == (500, b"The status page is unavailable: timed out.\n")
+    assert http_request(child, "GET /", {}) == (500, b"The status page is unavailable: timed out.\n")
 
 
 def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):

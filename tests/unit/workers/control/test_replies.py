@@ -92,7 +92,7 @@ from workers.tracer.trace_store import TracedMessageRecorder
 
 REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140
-SHORT = "  =>  "  # precedes a result that fits on its command's line
+INLINE_RESULT_MARKER = "  =>  "  # precedes a result that fits on its command's line
 TABLES = {
     number: name.lower()
     for name, number in vars(table_ids).items()
@@ -386,7 +386,7 @@ def make_connections(child: ChildProcessContext) -> None:
     )
 
 
-def make_past(child: ChildProcessContext) -> None:
+def make_history(child: ChildProcessContext) -> None:
     """Create a history with one successful and three failed calls, and phones that have left."""
     timekeeper = EventHistoryWriter(child)
     child.tables.events.pop_batch(9)  # discard the ban events
@@ -431,29 +431,29 @@ class Clusterer:
 
     def __init__(self, page: SharedByteString) -> None:
         self.page = page
-        self.heard: list[str] = []
-        self.answer({})
+        self.commands: list[str] = []
+        self.publish_results({})
 
-    def answer(self, answers: dict[str, str]) -> None:
+    def publish_results(self, answers: dict[str, str]) -> None:
         known = tomllib.loads(CLUSTERS) | {"at": NOW * 1_000, "answers": answers}
         self.page.write(orjson.dumps(known))
 
     def put(self, message: bytes) -> bool:
         if message[0] == InternalMessage.INVALIDATE_CREDENTIALS:
-            self.heard.append(f"AUTH_DROP {orjson.loads(message[1:])[:3]}")  # without the time
+            self.commands.append(f"AUTH_DROP {orjson.loads(message[1:])[:3]}")  # without the time
             return True
         order = orjson.loads(message[1:])
-        self.heard.append(
+        self.commands.append(
             f"{InternalMessage(message[0]).name} {order['name']} {order['arguments']}"
         )
         refusal = "Node not found" if 9 in order["arguments"].values() else ""
         if order["arguments"] == {"cluster": 1, "node": 7}:
             refusal = "This node cannot remove itself"
-        self.answer({str(order["number"]): refusal})
+        self.publish_results({str(order["number"]): refusal})
         return True
 
 
-class Others:
+class OtherProcesses:
     """Simulation of the other processes while a command waits for them."""
 
     def __init__(self, child: ChildProcessContext) -> None:
@@ -511,7 +511,7 @@ def fill(child: ChildProcessContext) -> None:
         tables.worker_table.init_slot(place, 4, order)
         phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[place]
         tables.worker_table.report_phase(place, phase, 2 + place)
-    for make in (make_calls, make_gateways, make_users, make_connections, make_past):
+    for make in (make_calls, make_gateways, make_users, make_connections, make_history):
         make(child)
     child.change_reader_eventfds = [-1] * MAX_RING_READERS
     PolicyCounters(tables.policy_counters, child.config.metrics.counters).count("abroad", 4)
@@ -519,7 +519,7 @@ def fill(child: ChildProcessContext) -> None:
     child.clusterer_mailbox = Clusterer(tables.cluster_status)
 
 
-def fall_silent(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
+def hang_other_processes(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the other processes hang, and advance the clock a second at each heartbeat."""
     passed: list[None] = []
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: passed.append(None))
@@ -534,7 +534,7 @@ def fall_silent(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> 
 # -- formatting of results -------------------------------------------------------------------------
 
 
-def written(reply: Any) -> Iterator[str]:
+def format_result(reply: Any) -> Iterator[str]:
     """Yield the result as JSON with unquoted keys, each list item on its own lines."""
     text = reply if isinstance(reply, str) else json.dumps(reply, ensure_ascii=False)
     text = re.sub(r'"([\w -]+)": ', r"\1: ", text.replace(VERSION, "VERSION"))
@@ -618,11 +618,11 @@ def changes_and_messages(child: ChildProcessContext, since: int) -> Iterator[str
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
     if is_readable(child.wakeup_fd) and os.eventfd_read(child.wakeup_fd):
         yield "bell"
-    while child.clusterer_mailbox is not None and child.clusterer_mailbox.heard:
-        yield f"clusterer: {child.clusterer_mailbox.heard.pop(0)}"
+    while child.clusterer_mailbox is not None and child.clusterer_mailbox.commands:
+        yield f"clusterer: {child.clusterer_mailbox.commands.pop(0)}"
 
 
-def answered(child: ChildProcessContext, commands: CommandRegistry, line: str) -> Any:
+def run_command(child: ChildProcessContext, commands: CommandRegistry, line: str) -> Any:
     """Run the command in `line` and return its result, or the field named after a |."""
     words, _, expected = line.partition(" | ")
     name, *params = shlex.split(words)
@@ -632,7 +632,7 @@ def answered(child: ChildProcessContext, commands: CommandRegistry, line: str) -
     if name == "LATER":  # run the command that many seconds later
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
-            return answered(child, commands, line.split(maxsplit=2)[2])
+            return run_command(child, commands, line.split(maxsplit=2)[2])
     if name == "POST":
         return run_button_action(commands, dict(parse_qsl(params[0]))).decode()
     try:
@@ -643,17 +643,17 @@ def answered(child: ChildProcessContext, commands: CommandRegistry, line: str) -
     return [*fields(reply, expected)] if expected else reply
 
 
-def played(child: ChildProcessContext, lines: str) -> Iterator[str]:
+def play_section(child: ChildProcessContext, lines: str) -> Iterator[str]:
     """Run the commands of a section and yield each with its result."""
     commands = CommandRegistry(child)
     for line in lines.splitlines():
         if line.startswith("$ "):
-            asked, since = line.partition(SHORT)[0], child.tables.changes.head_position
-            reply = answered(child, commands, asked[2:])
+            asked, since = line.partition(INLINE_RESULT_MARKER)[0], child.tables.changes.head_position
+            reply = run_command(child, commands, asked[2:])
             told = "; ".join(dict.fromkeys(changes_and_messages(child, since)))
-            rows = [*written(f"{reply} -> {told}" if told else reply)]
-            is_short = len(rows) == 1 and len(asked + SHORT + rows[0]) <= WIDTH
-            yield from [asked + SHORT + rows[0]] if is_short else [asked, *rows]
+            rows = [*format_result(f"{reply} -> {told}" if told else reply)]
+            is_short = len(rows) == 1 and len(asked + INLINE_RESULT_MARKER + rows[0]) <= WIDTH
+            yield from [asked + INLINE_RESULT_MARKER + rows[0]] if is_short else [asked, *rows]
         elif line.startswith("#") or not line:
             yield line
 
@@ -668,7 +668,7 @@ def test_command_results_match_transcript(
     others = None
     if "nothing" not in title:
         fill(child)
-        others = Others(child)
+        others = OtherProcesses(child)
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
         if "are busy" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
@@ -683,9 +683,9 @@ def test_command_results_match_transcript(
         if "rows" in title:
             others.find_rows(child)
         if "do not respond" in title:
-            fall_silent(child, monkeypatch)
+            hang_other_processes(child, monkeypatch)
         [*changes_and_messages(child, child.tables.changes.head_position)]
-    found = "\n".join(played(child, text)).strip("\n")
+    found = "\n".join(play_section(child, text)).strip("\n")
     if others is not None:
         others.close()
     assert found == recorded(request, REPLIES, title, text, found)

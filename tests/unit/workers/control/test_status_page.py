@@ -78,7 +78,7 @@ def page(child, **fields: str) -> str:
     )
 
 
-def page_by(child, about: str = "", **results: object) -> str:
+def page_with_results(child, about: str = "", **results: object) -> str:
     """Render the status page with commands stubbed to return `results`."""
     commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
     return (
@@ -88,7 +88,7 @@ def page_by(child, about: str = "", **results: object) -> str:
     )
 
 
-def words(text: str) -> str:
+def visible_text(text: str) -> str:
     """Return the visible text of an HTML page."""
     return " ".join(unescape(re.sub(r"<[^>]+>", " ", text.partition("<body>")[2])).split())
 
@@ -133,7 +133,7 @@ def test_phone_is_found_by_any_notation_of_its_number(child, timekeeper):
         CALL._replace(code=486, rejected_by=rejection_sources.REJECTED_BY_PHONE)
     )
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
-        found = words(page(child, q=written))
+        found = visible_text(page(child, q=written))
         assert "4930555100" in found
         assert f"called {BOB.decode()}" in found
         assert CommandRegistry(child).call("history", [written])["events"]
@@ -218,7 +218,7 @@ def test_headline_lists_every_problem(child, timekeeper):
     ).render({})
     assert (
         r"Apart. Gateway north rejected the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
-    ) in words(found.decode())
+    ) in visible_text(found.decode())
     assert (b" autofocus>" in found, "autofocus" in page(child, q="x")) == (True, False)
 
 
@@ -230,7 +230,7 @@ def test_repeated_event_is_ordered_by_last_occurrence(child, timekeeper):
         often._replace(at_ms=(began + 600) * 1_000, repeat_span_s=0, code=404, call_id=b"2")
     )
     for asked in ("", "north"):
-        found = words(page(child, q=asked))
+        found = visible_text(page(child, q=asked))
         assert re.findall(r"rejected by gateway \w+ ?: (\d+)", found) == ["403", "404"]
         assert f"{format_clock_time(began + DAY_S - 120)} {ALICE.decode()} called" in found
         assert "Gateway north rejected the last 3 calls" in found
@@ -245,22 +245,22 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, timek
                 at_ms=CALL.at_ms + number, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + name
             )
         )
-    found = words(page(child, q="south"))
+    found = visible_text(page(child, q="south"))
     assert re.findall(r"rejected by gateway south ?: \d+|up again", found) == [
         *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
         "up again",
     ]
-    assert re.findall(r"(\w+) \w+ 0 of unlimited", words(page(child))) == ["south", "north"]
+    assert re.findall(r"(\w+) \w+ 0 of unlimited", visible_text(page(child))) == ["south", "north"]
 
 
 def test_user_agent_is_escaped(child):
     contact = {"Contact": "sip:a@192.0.2.1", "Cflags": "", "User-agent": "<i>"}
-    assert "&lt;i&gt;" in page_by(child, "alice", ul_show_contact={"Contacts": [contact]})
+    assert "&lt;i&gt;" in page_with_results(child, "alice", ul_show_contact={"Contacts": [contact]})
 
 
 def test_phone_is_shown_with_full_aor_and_bare_address(child):
     CommandRegistry(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
-    found = words(page(child, q="alice"))
+    found = visible_text(page(child, q="alice"))
     assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", found)
     assert "<h2>Gateways" in page(child, q=" "), "a blank query shows the overview"
     assert "value='ali'" in page(child, phones=" ali ")
@@ -300,7 +300,7 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monk
 
     def told() -> list[str]:
         return [
-            words(f"<body>{row}")
+            visible_text(f"<body>{row}")
             for row in re.findall("<tr class=bad>.*?<td>.*?<td>(.*?)(?=<tr|</table)", page(child))
         ]
 
@@ -326,7 +326,7 @@ def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, ti
         at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
         call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
         timekeeper.record_event(call._replace(code=code, gateways=b"south north"))
-    found = words(page(child))
+    found = visible_text(page(child))
     assert (
         "Gateway north rejected the last 3 calls: 503. Gateway south rejected the last 3" in found
     )
@@ -345,7 +345,7 @@ def test_rejected_register_does_not_hide_when_phone_expired(child, timekeeper):
     timekeeper.record_event(
         CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
     )
-    assert "no phone is registered since 2022-01-0" in words(page(child, q="c1@x"))
+    assert "no phone is registered since 2022-01-0" in visible_text(page(child, q="c1@x"))
 
 
 def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
@@ -355,7 +355,7 @@ def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)
         timekeeper.record_event(call._replace(code=500 + number))
     for about in ("north", ALICE.decode()):
-        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", words(page(child, q=about))) == [
+        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", visible_text(page(child, q=about))) == [
             "502",
             "501",
         ]
@@ -364,17 +364,17 @@ def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
         timekeeper.record_event(
             CALL._replace(user=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486)
         )
-    assert words(page(child, q="777888")).count("777888@x") == 2
+    assert visible_text(page(child, q="777888")).count("777888@x") == 2
 
 
 def test_read_only_page_has_no_buttons(child):
     assert "Disable" in page(child, gateway="north")
     # the form gives no target state
     run_button_action(CommandRegistry(child), {"gateway": "north"})
-    assert "north up" in words(page(child))
+    assert "north up" in visible_text(page(child))
     child.config = with_setting(child.config, "control", "changes", False)
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
-    calls = page_by(child, "c", dlg_find={"Dialogs": [call]})
+    calls = page_with_results(child, "c", dlg_find={"Dialogs": [call]})
     assert "ringing" in calls
     shown = page(child) + page(child, gateway="north") + calls
     assert not re.search("<form method|Disable|Enable|End", shown)
@@ -387,7 +387,7 @@ def test_page_lists_failures_of_last_24_hours(child, timekeeper):
             CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
         )
     assert timekeeper.daily_metrics.failures_since_update == 2
-    found = words(page(child))
+    found = visible_text(page(child))
     assert ("23 hours ago" in found, "25 hours ago" in found) == (True, False)
 
 
@@ -424,14 +424,14 @@ def test_rejections_between_successful_calls_count_for_an_hour(
 
 def test_page_shows_top_profile_values_and_status_of_older_version(child, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.MAX_PROFILE_VALUES_SHOWN", 1)
-    found = page_by(
+    found = page_with_results(
         child,
         list_all_profiles={"Profiles": [{"name": "<p>"}]},
         profile_get_values=[{"value": "a", "count": 1}, {"value": "bb", "count": 2}],
         cluster_status={"Clusters": [{}, {"nodes": {"<n>": "late"}}]},
         db_status={"databases": [{"state": "unknown"}]},
     )
-    assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in words(found)
+    assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in visible_text(found)
     assert render_colored_state("unknown", False) in found
 
 
@@ -446,7 +446,7 @@ def test_gateway_is_flagged_when_its_calls_fail_over(child, timekeeper):
         CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south")
     )
     assert "Gateway north rejected the last 3 calls." in page(child)
-    assert "north rejecting 0 of unlimited" in words(page(child))
+    assert "north rejecting 0 of unlimited" in visible_text(page(child))
     for to, is_blamed in (("0", False), ("1", True)):
         assert CommandRegistry(child).call("dr_gw_status", ["north", to]) == "OK"
         assert ("No problems detected." in page(child)) != is_blamed
@@ -458,14 +458,14 @@ def test_gateway_is_flagged_when_its_calls_fail_over(child, timekeeper):
 
 def test_all_gateways_tried_before_last_count_as_rejecting(child, timekeeper):
     timekeeper.record_event(CALL._replace(code=200, occurrences=3, gateways=b"north south west"))
-    assert words(page(child)).count("rejected the last 3 calls.") == 2
+    assert visible_text(page(child)).count("rejected the last 3 calls.") == 2
 
 
 def test_frequent_failure_does_not_hide_others(child, timekeeper, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SHOWN", 1)
     for code in (500, 501):
         timekeeper.record_event(CALL._replace(code=code, call_id=b"%d" % code))
-    assert words(page(child)).count("ended with 50") == 2
+    assert visible_text(page(child)).count("ended with 50") == 2
 
 
 def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
@@ -479,7 +479,7 @@ def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
     assert "No problems detected." in page(child), "a disabled gateway is no problem"
     for phone in ("alice", "bob"):
         commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
-    gateways, phones = words(page(child)), words(page(child, phones=""))
+    gateways, phones = visible_text(page(child)), visible_text(page(child, phones=""))
     assert "south disabled 0 of unlimited Enable 1 more." in gateways
     assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
 
@@ -507,11 +507,11 @@ def test_day_view_has_three_graphs(child, timekeeper):
     assert render_svg_path(points, 10) == (
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
     )
-    assert "Failures 432 in 24 hours" in words(found)
+    assert "Failures 432 in 24 hours" in visible_text(found)
     samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
     drawn = render_charts([*samples, [now + 1, 9, 9, 9]], now)
     told = "Calls 5 now, peak 1,200 Phones 8 now, peak 8 Failures 4,003 in 24 hours"
-    assert words(f"<body>{drawn}") == told
+    assert visible_text(f"<body>{drawn}") == told
     assert render_svg_path([(0, 2), (DAY_S, 8)], 8) in drawn
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
     assert load_metric_samples(path) == [[1, 2, 3, 4]], (
@@ -532,7 +532,7 @@ def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(child, timeke
 
 def test_failure_shows_reason_and_warning(child, timekeeper):
     timekeeper.record_event(CALL._replace(**NORTH, details=b'Warning: 399 pbx "<no route>"'))
-    assert '403 (Warning: 399 pbx "<no route>")' in words(page(child))
+    assert '403 (Warning: 399 pbx "<no route>")' in visible_text(page(child))
 
 
 def test_traced_calls_are_listed_newest_first_and_by_party(child, timekeeper):

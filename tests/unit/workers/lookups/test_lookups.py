@@ -33,8 +33,8 @@ from workers.settings.routing import HttpLookupSettings
 from workers.settings.webhook import WebhookSettings
 
 PUSH = json.dumps({"provider": "fcm"}).encode()
-Ask = Callable[[HttpLookupService, str], Awaitable[None]]
-Play = Callable[[Ask], list[tuple[int, int, int]]]
+Scenario = Callable[[HttpLookupService, str], Awaitable[None]]
+Play = Callable[[Scenario], list[tuple[int, int, int]]]
 
 
 async def finish_queries(service: HttpLookupService) -> None:
@@ -80,7 +80,7 @@ def play(child: Any) -> Play:
             await asyncio.sleep(0.3)
         return web.Response(body=bytes(size))
 
-    async def run(ask: Ask) -> None:
+    async def run(ask: Scenario) -> None:
         app = web.Application()
         app.router.add_route("*", "/{path}", serve)
         async with TestServer(app) as server:
@@ -94,7 +94,7 @@ def play(child: Any) -> Play:
             await ask(requester, url)
             await requester.client.close()
 
-    def played(ask: Ask) -> list[tuple[int, int, int]]:
+    def played(ask: Scenario) -> list[tuple[int, int, int]]:
         asyncio.run(run(ask))
         return [unpack_from("<QHB", data, 1) for *_, data in child.tables.inbox(1).pop_batch(100)]
 

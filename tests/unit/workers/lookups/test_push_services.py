@@ -35,7 +35,7 @@ from workers.settings.push import PushSettings
 
 CALLER = {"caller": "sip:alice@example.com", "name": "Alice"}
 CALL = {"event": "call", "prid": "00fc13ad", "call_id": "c1", **CALLER}
-SHOWN = {"call-id": "c1", "from-uri": "sip:alice@example.com", "display-name": "Alice"}
+PAYLOAD_FIELDS = {"call-id": "c1", "from-uri": "sip:alice@example.com", "display-name": "Alice"}
 APPLE = {**CALL, "provider": "apns", "param": "TEAM123456.org.example.phone.voip"}
 GOOGLE = {**CALL, "provider": "fcm", "param": "example-project"}
 
@@ -44,10 +44,10 @@ class FakeService:
     """Fake push service that responds by path and records each request."""
 
     def __init__(self) -> None:
-        self.answers: dict[str, tuple[int, bytes]] = {}
-        self.asked: list[tuple[dict[str, str], bytes]] = []
+        self.responses: dict[str, tuple[int, bytes]] = {}
+        self.requests: list[tuple[dict[str, str], bytes]] = []
         self.connections: list[asyncio.Task[None]] = []
-        self.says: Callable[[dict[str, str]], tuple[int, bytes] | None] = lambda head: None
+        self.responder: Callable[[dict[str, str]], tuple[int, bytes] | None] = lambda head: None
         self.closes_at = 0  # number of the request on which the connection is closed
         self.resets = False
 
@@ -74,15 +74,15 @@ class FakeService:
                     bodies[event.stream_id] += event.data
                 elif isinstance(event, StreamEnded):
                     head = heads[event.stream_id]
-                    self.asked.append((head, bodies[event.stream_id]))
-                    if len(self.asked) == self.closes_at:
+                    self.requests.append((head, bodies[event.stream_id]))
+                    if len(self.requests) == self.closes_at:
                         linger = socket.SOL_SOCKET, socket.SO_LINGER, pack("ii", self.resets, 0)
                         writer.get_extra_info("socket").setsockopt(*linger)
                         writer.close()
                         await writer.wait_closed()
                         return
-                    usual = self.answers.get(head[":path"], (200, b"{}"))
-                    status, body = self.says(head) or usual
+                    usual = self.responses.get(head[":path"], (200, b"{}"))
+                    status, body = self.responder(head) or usual
                     connection.send_headers(event.stream_id, [(":status", str(status))])
                     connection.send_data(event.stream_id, body, end_stream=True)
 
@@ -93,7 +93,7 @@ def pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> str:
     return key.private_bytes(serialization.Encoding.PEM, form, plain).decode()
 
 
-Ask = Callable[[PushServiceClient, FakeService], Awaitable[None]]
+Scenario = Callable[[PushServiceClient, FakeService], Awaitable[None]]
 
 
 @pytest.fixture(scope="module")
@@ -102,10 +102,10 @@ def keys() -> tuple[ec.EllipticCurvePrivateKey, rsa.RSAPrivateKey]:
 
 
 @pytest.fixture
-def play(tmp_path: Path, keys) -> Callable[[Ask], None]:
+def play(tmp_path: Path, keys) -> Callable[[Scenario], None]:
     """Return a runner for a scenario in which both services point at the fake server."""
 
-    async def run(ask: Ask) -> None:
+    async def run(ask: Scenario) -> None:
         fake = FakeService()
         server = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -129,13 +129,13 @@ def test_apns_push_for_call(play, keys):
     async def ask(services, fake):
         assert services.supports_provider("apns")
         assert [await services.send(APPLE) for _ in range(2)] == [200, 200]
-        (head, body), (again, _) = fake.asked
+        (head, body), (again, _) = fake.requests
         assert head[":path"] == "/3/device/00fc13ad"
         assert (head["apns-topic"], head["apns-push-type"]) == ("org.example.phone.voip", "voip")
         assert (head["apns-priority"], head["apns-expiration"]) == ("10", "0"), "now or never"
         told = json.loads(body)
         assert told.pop("aps") == {"call-id": "c1", "loc-key": "IC_MSG", "loc-args": ["Alice"]}
-        assert told == SHOWN
+        assert told == PAYLOAD_FIELDS
         token = head["authorization"].removeprefix("bearer ")
         assert again["authorization"] == head["authorization"]
         assert jwt.get_unverified_header(token)["kid"] == "ABC123DEFG"
@@ -143,7 +143,7 @@ def test_apns_push_for_call(play, keys):
         assert claims["iss"] == "TEAM123456"
         services.base_url_by_provider["apns.dev"] += "/sandbox"
         assert await services.send({**APPLE, "provider": "apns.dev"}) == 200
-        assert fake.asked[-1][0][":path"] == "/sandbox/3/device/00fc13ad"
+        assert fake.requests[-1][0][":path"] == "/sandbox/3/device/00fc13ad"
 
     play(ask)
 
@@ -162,16 +162,16 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, pl
             )
             == 405
         )
-        assert fake.asked == []
+        assert fake.requests == []
         unknown = {**APPLE, "param": "TEAM123456.org.example.myvoip", "caller": "", "name": ""}
         assert await services.send(unknown) == 200
-        head, body = fake.asked.pop()
+        head, body = fake.requests.pop()
         assert head["apns-push-type"] == "alert"
         alert = {"loc-key": "IC_MSG", "loc-args": ["Anonymous"]}
         assert json.loads(body)["aps"] == {"alert": alert, "sound": "default"}
         text = {**unknown, "event": "message", "caller": "sip:alice@example.com"}
         assert await services.send(text) == 200
-        alert = json.loads(fake.asked[0][1])["aps"]["alert"]
+        alert = json.loads(fake.requests[0][1])["aps"]["alert"]
         assert alert == {"loc-key": "IM_MSG", "loc-args": ["sip:alice@example.com"]}
 
     play(ask)
@@ -196,8 +196,8 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, pl
 )
 def test_service_response_is_mapped_to_token_status(play, push, status, body, said):
     async def ask(services, fake):
-        fake.answers["/t"] = (200, b'{"access_token":"abc"}')
-        fake.says = lambda head: None if head[":path"] == "/t" else (status, body)
+        fake.responses["/t"] = (200, b'{"access_token":"abc"}')
+        fake.responder = lambda head: None if head[":path"] == "/t" else (status, body)
         assert await services.send(push) == said
 
     play(ask)
@@ -213,16 +213,16 @@ def test_rejected_auth_token_is_renewed(play, push, refusal):
 
         def says(head: dict[str, str]) -> tuple[int, bytes] | None:
             if head[":path"] == "/t":
-                return 200, b'{"access_token":"%d"}' % len(fake.asked)
+                return 200, b'{"access_token":"%d"}' % len(fake.requests)
             return refusal if head["authorization"] in refused else None
 
-        fake.says = says
+        fake.responder = says
         assert await services.send(push) == 200
-        refused.add(fake.asked[-1][0]["authorization"])
+        refused.add(fake.requests[-1][0]["authorization"])
         pushes = asyncio.gather(*(services.send(push) for _ in range(5)))
         assert await pushes == [200] * 5
-        assert len({head.get("authorization", "") for head, _ in fake.asked} - {""}) == 2
-        refused.add(fake.asked[-1][0]["authorization"])
+        assert len({head.get("authorization", "") for head, _ in fake.requests} - {""}) == 2
+        refused.add(fake.requests[-1][0]["authorization"])
         assert await services.send(push) == 200, "one that has worked is replaced at once"
 
     play(ask)
@@ -289,11 +289,11 @@ def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
 
 def test_failed_token_request_is_not_repeated_for_each_push(play):
     async def ask(services, fake):
-        fake.answers["/t"] = (400, b'{"error":"invalid_grant"}')
+        fake.responses["/t"] = (400, b'{"error":"invalid_grant"}')
         sent = [services.send(GOOGLE) for _ in range(20)]
         failed = await asyncio.gather(*sent, return_exceptions=True)
         assert {type(each) for each in failed} == {ConnectionError}
-        assert len(fake.asked) == 1
+        assert len(fake.requests) == 1
 
     play(ask)
 
@@ -318,11 +318,11 @@ def test_retry_delay_starts_when_a_slow_token_request_has_failed(monkeypatch):
 
 def test_token_renewals_are_limited_when_all_are_rejected(play):
     async def ask(services, fake):
-        fake.answers["/3/device/00fc13ad"] = (403, b'{"reason":"InvalidProviderToken"}')
+        fake.responses["/3/device/00fc13ad"] = (403, b'{"reason":"InvalidProviderToken"}')
         services.apple_team_id = "TEAM123456"
         assert [await services.send(APPLE) for _ in range(20)] == [403] * 20
-        assert len({head["authorization"] for head, _ in fake.asked}) <= 4
-        assert len(fake.asked) < 20 + 4, "a push is sent again with a new one only"
+        assert len({head["authorization"] for head, _ in fake.requests}) <= 4
+        assert len(fake.requests) < 20 + 4, "a push is sent again with a new one only"
 
     play(ask)
 
@@ -330,15 +330,15 @@ def test_token_renewals_are_limited_when_all_are_rejected(play):
 def test_app_of_another_apple_team_is_rejected(play):
     async def ask(services, fake):
         old = {**APPLE, "param": "org.example.phone.voip"}  # pre-RFC format without a team ID
-        assert (await services.send(old), fake.asked) == (403, [])
+        assert (await services.send(old), fake.requests) == (403, [])
         stranger = {**APPLE, "param": "STRANGER12.org.example.phone.voip"}
         refused = (403, b'{"reason":"InvalidProviderToken"}')
-        fake.says = lambda head: refused if "stranger" in head[":path"] else None
+        fake.responder = lambda head: refused if "stranger" in head[":path"] else None
         assert await services.send({**stranger, "prid": "stranger"}) == 403
         assert await services.send(APPLE) == 200
-        before = len(fake.asked)
+        before = len(fake.requests)
         assert await services.send(stranger) == 403
-        assert len(fake.asked) == before
+        assert len(fake.requests) == before
         assert await services.send(old) == 200
 
     play(ask)
@@ -350,7 +350,7 @@ def test_push_is_resent_when_connection_was_just_closed(play, is_reset):
         services.apple_team_id = "TEAM123456"
         fake.closes_at, fake.resets = 2, is_reset
         assert [await services.send(APPLE) for _ in range(3)] == [200] * 3
-        assert len(fake.asked) == 4
+        assert len(fake.requests) == 4
 
     play(ask)
 
@@ -361,16 +361,16 @@ def test_malformed_device_token_does_not_affect_other_pushes(play):
         odd = {**APPLE, "param": "TEAM123456.org.example\r\nx: y.voip"}
         sent = [services.send(each) for each in (APPLE, odd, {**APPLE, "prid": "a/../b\n?"}, APPLE)]
         assert await asyncio.gather(*sent) == [200, 410, 200, 200]
-        assert "/3/device/a%2F..%2Fb%0A%3F" in {head[":path"] for head, _ in fake.asked}
+        assert "/3/device/a%2F..%2Fb%0A%3F" in {head[":path"] for head, _ in fake.requests}
 
     play(ask)
 
 
 def test_fcm_push_for_call(play, keys):
     async def ask(services, fake):
-        fake.answers["/t"] = (200, b'{"access_token":"abc","expires_in":3599}')
+        fake.responses["/t"] = (200, b'{"access_token":"abc","expires_in":3599}')
         assert await asyncio.gather(*(services.send(GOOGLE) for _ in range(2))) == [200, 200]
-        (_, form), (head, body), _ = fake.asked
+        (_, form), (head, body), _ = fake.requests
         signed = parse_qs(form.decode())["assertion"][0]
         audience = services.google_account["token_uri"]
         claims = jwt.decode(signed, keys[1].public_key(), ["RS256"], audience=audience)
@@ -382,9 +382,9 @@ def test_fcm_push_for_call(play, keys):
         assert head["authorization"] == "Bearer abc"
         message = json.loads(body)["message"]
         assert message["token"] == "00fc13ad"
-        assert message["data"] == {"event": "call", **SHOWN}
+        assert message["data"] == {"event": "call", **PAYLOAD_FIELDS}
         await services.send({"provider": "fcm", "prid": "a", "event": "cancel", "call_id": "c1"})
-        data = json.loads(fake.asked[-1][1])["message"]["data"]  # FCM accepts only string values
+        data = json.loads(fake.requests[-1][1])["message"]["data"]  # FCM accepts only string values
         assert data == {"event": "cancel", "call-id": "c1", "from-uri": "", "display-name": ""}
         services.apns_signing_key = ""
         assert [services.supports_provider(each) for each in ("fcm", "apns")] == [True, False]

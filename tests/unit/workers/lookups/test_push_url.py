@@ -17,11 +17,11 @@ from workers.settings.push import PushSettings
 PUSH = json.dumps({"event": "call", "provider": "apns", "param": "T.a.voip", "prid": "1"}).encode()
 
 
-class Pusher:
+class PushServer:
     """Web server that sends a fixed response and closes each connection after `uses` requests."""
 
-    def __init__(self, answer: str) -> None:
-        self.answer = answer
+    def __init__(self, response: str) -> None:
+        self.response = response
         self.paths: list[bytes] = []
         self.uses = 100  # requests per connection
 
@@ -33,18 +33,18 @@ class Pusher:
                 break
             await reader.readexactly(int(head.lower().partition(b"content-length: ")[2].split()[0]))
             self.paths.append(head.split()[1])
-            writer.write(self.answer.encode())
+            writer.write(self.response.encode())
         else:
             await reader.read(1)
         writer.close()
 
 
 @pytest.fixture
-def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
+def push(child, tmp_path) -> Callable[[PushServer, int], list[int]]:
     """Return a function that sends pushes in sequence and returns the status of each."""
     (account := tmp_path / "account.json").write_text('{"project_id": "example"}')
 
-    async def play(pusher: Pusher, times: int) -> list[int]:
+    async def play(pusher: PushServer, times: int) -> list[int]:
         server = await asyncio.start_server(pusher.serve, "127.0.0.1", 0)
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/push"
         child.config = child.config.model_copy(update={"push": PushSettings(url=url)})
@@ -62,32 +62,32 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
     return lambda pusher, times: asyncio.run(play(pusher, times))
 
 
-def answer(status: int, body: str = "", more: str = "") -> str:
+def http_response(status: int, body: str = "", more: str = "") -> str:
     return f"HTTP/1.1 {status} X\r\n{more}Content-Length: {len(body)}\r\n\r\n{body}"
 
 
 @pytest.mark.parametrize(
     ("said", "heard"),
     [
-        (answer(204), 204),
-        (answer(410), 410),
-        (answer(404), 404),
-        (answer(404, '{"reason":"UNREGISTERED"}'), 410),
-        (answer(400, '{"reason":"BadDeviceToken"}'), 410),
-        (answer(400, '{"reason":"DeviceTokenNotForTopic"}'), 410),
-        (answer(200, "BadDeviceToken"), 200),
-        (answer(301, more="Location: /elsewhere\r\n"), 301),
-        (answer(307, more="Location: /elsewhere\r\n"), 307),
+        (http_response(204), 204),
+        (http_response(410), 410),
+        (http_response(404), 404),
+        (http_response(404, '{"reason":"UNREGISTERED"}'), 410),
+        (http_response(400, '{"reason":"BadDeviceToken"}'), 410),
+        (http_response(400, '{"reason":"DeviceTokenNotForTopic"}'), 410),
+        (http_response(200, "BadDeviceToken"), 200),
+        (http_response(301, more="Location: /elsewhere\r\n"), 301),
+        (http_response(307, more="Location: /elsewhere\r\n"), 307),
     ],
 )
 def test_only_explicit_response_invalidates_token(push, said, heard):
-    pusher = Pusher(said)
+    pusher = PushServer(said)
     assert push(pusher, 1) == [heard]
     assert pusher.paths == [b"/push"]
 
 
 def test_push_is_not_lost_when_connection_was_just_closed(push):
-    pusher = Pusher(answer(200))
+    pusher = PushServer(http_response(200))
     pusher.uses = 1
     assert push(pusher, 5) == [200] * 5
     assert len(pusher.paths) == 5

@@ -28,24 +28,24 @@ from workers.lookups.webhook import WebhookSender, build_webhook_headers
 from workers.settings.webhook import WebhookSettings
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
 
-TURNS = 60
+MAX_ATTEMPTS = 60
 
 
 class Receiver:
     """Webhook receiver whose response status depends on the events posted."""
 
     def __init__(self) -> None:
-        self.answer: Callable[[list[dict[str, Any]]], int] = lambda _: 200
+        self.status_for: Callable[[list[dict[str, Any]]], int] = lambda _: 200
         # path, webhook ID and event count of each request
-        self.asked: list[tuple[str, str, int]] = []
-        self.taken: list[int] = []
+        self.requests: list[tuple[str, str, int]] = []
+        self.accepted: list[int] = []
 
     async def serve(self, request: web.Request) -> web.Response:
         events = json.loads(await request.read())["events"]
-        self.asked.append((request.path, request.headers["webhook-id"], len(events)))
-        status = self.answer(events)
+        self.requests.append((request.path, request.headers["webhook-id"], len(events)))
+        status = self.status_for(events)
         if status == 200:
-            self.taken += [event["number"] for event in events]
+            self.accepted += [event["number"] for event in events]
         return web.Response(status=status, headers={"Location": "/elsewhere"})
 
 
@@ -88,7 +88,7 @@ def add(outbox: EventOutbox, numbers: range, text: bytes = b'{"type":"moved"}') 
         outbox.add(b"%032x" % number, text)
 
 
-def counted(child, column: int) -> int:
+def counter_value(child, column: int) -> int:
     return int(child.tables.process_table.counter_total(column))
 
 
@@ -97,28 +97,28 @@ def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send,
     add(outbox, range(1, 41))
     outbox.add(b"%032x" % 41, b'{"type":"poison"}')
     add(outbox, range(42, 61))
-    receiver.answer = lambda events: status if any(e["type"] == "poison" for e in events) else 200
-    send(TURNS)
-    assert sorted(set(receiver.taken)) == [each for each in range(1, 61) if each != 41]
+    receiver.status_for = lambda events: status if any(e["type"] == "poison" for e in events) else 200
+    send(MAX_ATTEMPTS)
+    assert sorted(set(receiver.accepted)) == [each for each in range(1, 61) if each != 41]
     assert outbox.pending_event_count == 0
     # the batch size grows again
-    assert [count for _, _, count in receiver.asked[-4:]] == [2, 4, 8, 4]
-    assert (counted(child, WEBHOOK_EVENTS), counted(child, WEBHOOK_DROPPED)) == (59, 1)
+    assert [count for _, _, count in receiver.requests[-4:]] == [2, 4, 8, 4]
+    assert (counter_value(child, WEBHOOK_EVENTS), counter_value(child, WEBHOOK_DROPPED)) == (59, 1)
     assert any(f"webhook rejected event id={41:032x} code={status}" in each for each in lines)
 
 
 def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiver, send):
     def answer(events: list[dict[str, Any]]) -> int:
-        if receiver.taken:  # from now on the newest event is rejected too
+        if receiver.accepted:  # from now on the newest event is rejected too
             add(outbox, range(99, 100), b'{"type":"expired"}')
         return 422 if any(event["type"] == "expired" for event in events) else 200
 
     add(outbox, range(1, 16), b'{"type":"expired"}')
     add(outbox, range(16, 17))
-    receiver.answer = answer
+    receiver.status_for = answer
     send(24)
-    assert (outbox.last_delivered_sequence, {*receiver.taken}) == (16, {16})
-    assert counted(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
+    assert (outbox.last_delivered_sequence, {*receiver.accepted}) == (16, {16})
+    assert counter_value(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
 
 
 @pytest.mark.parametrize(("events", "halves", "others"), [(5, [5, 2], 4), (12, [12, 6, 3], 10)])
@@ -126,58 +126,58 @@ def test_rejected_batch_is_halved_then_single_events_are_probed(
     outbox, receiver, send, events, halves, others
 ):
     add(outbox, range(events))
-    receiver.answer = lambda _: 400
+    receiver.status_for = lambda _: 400
     send(len(halves) + 1)
-    assert [count for _, _, count in receiver.asked] == halves + [1] * (1 + others)
+    assert [count for _, _, count in receiver.requests] == halves + [1] * (1 + others)
 
 
 def test_redirect_does_not_count_as_acceptance(child, outbox, receiver, send):
     add(outbox, range(1, 3))
-    receiver.answer = lambda events: 400 if events[0]["number"] == 1 else 307
+    receiver.status_for = lambda events: 400 if events[0]["number"] == 1 else 307
     send(2)
-    assert (outbox.pending_event_count, counted(child, WEBHOOK_DROPPED)) == (2, 0)
-    assert {path for path, _, _ in receiver.asked} == {"/events"}
+    assert (outbox.pending_event_count, counter_value(child, WEBHOOK_DROPPED)) == (2, 0)
+    assert {path for path, _, _ in receiver.requests} == {"/events"}
 
 
 def test_transiently_rejected_event_is_resent(child, outbox, receiver, send):
     add(outbox, range(1, 3))
-    receiver.answer = lambda _: 400 if len(receiver.asked) < 3 else 200
+    receiver.status_for = lambda _: 400 if len(receiver.requests) < 3 else 200
     send(5)
-    assert (outbox.pending_event_count, counted(child, WEBHOOK_DROPPED)) == (0, 0)
-    assert set(receiver.taken) == {1, 2}
-    assert [count for _, _, count in receiver.asked[:2]] == [2, 1], "half of what was sent"
+    assert (outbox.pending_event_count, counter_value(child, WEBHOOK_DROPPED)) == (0, 0)
+    assert set(receiver.accepted) == {1, 2}
+    assert [count for _, _, count in receiver.requests[:2]] == [2, 1], "half of what was sent"
 
 
 @pytest.mark.parametrize("status", [302, 400, 401, 404, 500, 503])
 def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, receiver, send, status):
     add(outbox, range(1, 41))
-    receiver.answer = lambda _: status
+    receiver.status_for = lambda _: status
     began = time.monotonic()
-    webhook = send(TURNS)
+    webhook = send(MAX_ATTEMPTS)
     assert (webhook.backoff_s, webhook.retry_at >= began + 60) == (60, True)
-    assert {path for path, _, _ in receiver.asked} == {"/events"}  # redirects are not followed
+    assert {path for path, _, _ in receiver.requests} == {"/events"}  # redirects are not followed
     # the same events are probed each time
-    assert len({name for _, name, count in receiver.asked if count == 1}) < 12
-    receiver.answer = lambda _: 200
-    receiver.taken.clear()
+    assert len({name for _, name, count in receiver.requests if count == 1}) < 12
+    receiver.status_for = lambda _: 200
+    receiver.accepted.clear()
     send(9)
-    assert receiver.taken == list(range(1, 41))
-    assert counted(child, WEBHOOK_DROPPED) == 0
+    assert receiver.accepted == list(range(1, 41))
+    assert counter_value(child, WEBHOOK_DROPPED) == 0
 
 
 def test_backoff_is_reset_when_server_recovers(child, outbox, receiver, send, lines):
     add(outbox, range(1, 41))
-    receiver.answer = lambda _: 503 if len(receiver.asked) < 10 else 200
+    receiver.status_for = lambda _: 503 if len(receiver.requests) < 10 else 200
     assert [send(turns).backoff_s for turns in (1, 2, 3, 4)] == [1, 2, 4, 0]
-    assert counted(child, WEBHOOK_FAILURES) == 9
-    assert counted(child, WEBHOOK_WAITING) == 40, "at the last look"
+    assert counter_value(child, WEBHOOK_FAILURES) == 9
+    assert counter_value(child, WEBHOOK_WAITING) == 40, "at the last look"
     assert "webhook recovered waiting=24" in lines[-1]
     assert sum("webhook delivery failed code=503" in line for line in lines) == 4, (
         "each sender says it once"
     )
 
 
-def until_it_rests(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
+def run_until_backoff(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
     async def serve() -> None:
         with pytest.raises(TypeError):
             await sender.serve()
@@ -200,8 +200,8 @@ def test_unreachable_or_unresponsive_server_causes_backoff(
             server.listen()
         settings = WebhookSettings(url=f"http://127.0.0.1:{server.getsockname()[1]}/")
         child.config = child.config.model_copy(update={"webhook": settings})
-        asyncio.run(until_it_rests(WebhookSender(child), monkeypatch))
-    assert counted(child, WEBHOOK_FAILURES) == 1
+        asyncio.run(run_until_backoff(WebhookSender(child), monkeypatch))
+    assert counter_value(child, WEBHOOK_FAILURES) == 1
     assert 'webhook delivery failed code="no answer"' in lines[-1]
 
 
@@ -223,7 +223,7 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
             secret = f"whsec_{base64.b64encode(key).decode()}"
             settings = WebhookSettings(url=str(server.make_url("/")), batch=1, secret=secret)
             child.config = child.config.model_copy(update={"webhook": settings})
-            await until_it_rests(WebhookSender(child), monkeypatch)
+            await run_until_backoff(WebhookSender(child), monkeypatch)
 
     add(outbox, range(3))
     asyncio.run(play())
@@ -232,7 +232,7 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
 
 def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
     (child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE).write_bytes(bytes(8_192))
-    asyncio.run(until_it_rests(WebhookSender(child), monkeypatch))
+    asyncio.run(run_until_backoff(WebhookSender(child), monkeypatch))
     assert "cannot read webhook queue" in lines[-1]
 
 
@@ -240,10 +240,10 @@ def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, l
     add(outbox, range(9_000), b'{"type":"%b"}' % (b"x" * 200))
     waiting = [each.sequence_number for each in outbox.pending_events(9_000)]
     assert 1_000 < len(waiting) < 8_000
-    receiver.answer = lambda _: 200 if len(receiver.asked) > 1 else 503
+    receiver.status_for = lambda _: 200 if len(receiver.requests) > 1 else 503
     send(3)
-    assert receiver.taken == waiting[:32]
-    assert counted(child, WEBHOOK_DROPPED) == 9_000 - len(waiting)
+    assert receiver.accepted == waiting[:32]
+    assert counter_value(child, WEBHOOK_DROPPED) == 9_000 - len(waiting)
     assert any(f"webhook events lost events={9_000 - len(waiting)}" in each for each in lines)
 
 

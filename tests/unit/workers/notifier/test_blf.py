@@ -92,7 +92,7 @@ class Harness:
                 found.setdefault(data[0], []).append(data[1:])
         return found
 
-    def shown(self) -> list[bytes]:
+    def notified_bodies(self) -> list[bytes]:
         notices = self.run_notifier().get(InternalMessage.NOTIFY, [])
         return [Notification.decode(notice).body for notice in notices]
 
@@ -119,33 +119,33 @@ def test_notifier_is_idle_until_there_is_a_subscription(harness):
         "it polls, because more changes may follow"
     )
     harness.run_notifier(0.1), harness.watch()
-    (dark,) = harness.shown()
+    (dark,) = harness.notified_bodies()
     assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS
     assert not harness.child.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER), (
         "it needs no wakeup while polling"
     )
     assert b"confirmed" not in dark
     harness.ring()
-    (lit,) = harness.shown()
+    (lit,) = harness.notified_bodies()
     assert b"confirmed" in lit
-    assert harness.shown() == []
+    assert harness.notified_bodies() == []
 
 
 def test_registration_sets_presence_to_open(harness):
     harness.watch(b"presence")
-    assert b"closed" in harness.shown()[-1]
+    assert b"closed" in harness.notified_bodies()[-1]
     phone = Binding(b"sip:bob@192.0.2.2", b"c", 1)
     assert commit_bindings(harness.child.tables.location, BOB, 0, [phone])
-    assert b"open" in harness.shown()[-1]
+    assert b"open" in harness.notified_bodies()[-1]
 
 
 @pytest.mark.parametrize(("event", "word"), [(b"dialog", b"confirmed"), (b"presence", b"open")])
 def test_all_changes_of_one_iteration_are_notified(harness, event, word):
     users = b"carol@example.com", b"dave@example.com"
-    harness.watch(), harness.shown()
+    harness.watch(), harness.notified_bodies()
     for user in users:
         harness.watch(event, user)
-    assert [word in each for each in harness.shown()] == [False, False]
+    assert [word in each for each in harness.notified_bodies()] == [False, False]
     phone = Binding(b"sip:phone@192.0.2.2", b"c", 1)
     phone.expires = harness.wall_ms // 1_000 + 600
     for number, user in enumerate(users):
@@ -153,13 +153,13 @@ def test_all_changes_of_one_iteration_are_notified(harness, event, word):
             harness.ring(user, number)
         else:
             assert commit_bindings(harness.child.tables.location, user, 0, [phone])
-    assert [word in each for each in harness.shown()] == [True, True]
+    assert [word in each for each in harness.notified_bodies()] == [True, True]
 
 
 def test_notifications_are_resent_after_process_crash(harness):
-    harness.watch(), harness.ring(), harness.shown()
+    harness.watch(), harness.ring(), harness.notified_bodies()
     harness.child.tables.process_table.release_row(3)
-    (lit,) = harness.shown()
+    (lit,) = harness.notified_bodies()
     assert b"confirmed" in lit
     assert InternalMessage.NOTIFY not in harness.run_notifier(70)
     harness.child.tables.process_table.release_row(0)
@@ -187,7 +187,7 @@ def test_notifier_restart_clears_list_of_watchers_over_limit(harness):
 @pytest.mark.parametrize("how", ["its writer died", "it fell behind", "it is told"])
 def test_removed_dialog_clears_blf_state(harness, how):
     harness.watch(), harness.ring()
-    assert b"confirmed" in harness.shown()[-1]
+    assert b"confirmed" in harness.notified_bodies()[-1]
     harness.run_notifier(70)
     tables, key = harness.child.tables, harness.call.key
     if how != "it is told":
@@ -198,7 +198,7 @@ def test_removed_dialog_clears_blf_state(harness, how):
     elif how == "it fell behind":
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
             tables.changes.append_change(LOCATION, b"somebody")
-    assert b"confirmed" not in harness.shown()[-1]
+    assert b"confirmed" not in harness.notified_bodies()[-1]
 
 
 def test_restarted_notifier_loads_dialogs_before_notifying(harness):
@@ -207,7 +207,7 @@ def test_restarted_notifier_loads_dialogs_before_notifying(harness):
     for number in range(2, 30):
         harness.tracker.create(parse(invite(number).data.replace(BOB, b"eve@example.com")), b"s:1")
     harness.start()
-    assert b"confirmed" in harness.shown()[-1]
+    assert b"confirmed" in harness.notified_bodies()[-1]
 
 
 def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monkeypatch):
@@ -228,7 +228,7 @@ def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monke
 
 
 def test_locked_subscription_is_retried_a_minute_later(harness):
-    harness.watch(), harness.shown()
+    harness.watch(), harness.notified_bodies()
     harness.subscriptions.terminate_silently(
         BOB, subscription_id(b"watching", b"t"), harness.wall_ms
     )
@@ -243,23 +243,23 @@ def test_locked_subscription_is_retried_a_minute_later(harness):
 
 def test_reload_enables_caller_identity_in_blf(harness):
     harness.watch(), harness.ring()
-    (plain,) = harness.shown()
+    (plain,) = harness.notified_bodies()
     config = harness.child.config
     shows = config.dialog.model_copy(update={"lamps_show_callers": True})
     harness.child.config = config.model_copy(update={"dialog": shows})
-    (named,) = harness.shown()
+    (named,) = harness.notified_bodies()
     assert b"alice" in named
     assert b"alice" not in plain
 
 
 def test_domain_added_by_reload_is_recognized(harness):
-    harness.watch(), harness.shown()
+    harness.watch(), harness.notified_bodies()
     harness.ring(b"bob@198.51.100.7")
-    assert harness.shown() == []
+    assert harness.notified_bodies() == []
     config = harness.child.config
     node = config.node.model_copy(update={"domains": (*config.node.domains, "198.51.100.7")})
     harness.child.config = config.model_copy(update={"node": node})
-    assert b"confirmed" in harness.shown()[-1]
+    assert b"confirmed" in harness.notified_bodies()[-1]
 
 
 def test_address_in_domain_table_maps_to_first_domain(child):
@@ -267,17 +267,17 @@ def test_address_in_domain_table_maps_to_first_domain(child):
         None, LISTS_IN_DOMAIN_AND_ADDRESS_FILE, 9_000
     )
     harness = Harness(child)
-    harness.watch(), harness.shown()
+    harness.watch(), harness.notified_bodies()
     harness.ring(b"bob@198.51.100.7")
-    assert harness.shown() == []
+    assert harness.notified_bodies() == []
     lists.publish_rows(DOMAIN_TABLE_LIST_ID, [[b"198.51.100.7", None, b"0"]])
-    (lit,) = harness.shown()
+    (lit,) = harness.notified_bodies()
     assert b"confirmed" in lit
 
 
 @pytest.mark.parametrize("dead", [False, True])
 def test_calls_are_probed_when_their_end_may_have_been_missed(dead, harness):
-    harness.watch(), harness.ring(), harness.shown()
+    harness.watch(), harness.ring(), harness.notified_bodies()
     harness.child.predecessor_last_heartbeat_at = float(dead)
     harness.start()
     harness.blf_states.run_iteration(harness.now, harness.wall_ms)

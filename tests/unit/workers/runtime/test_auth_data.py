@@ -65,7 +65,7 @@ def tables(child: ChildProcessContext) -> AccessControlTables:
     return child.tables.access_tables
 
 
-def answers_of(tables: AccessControlTables) -> UserCache:
+def cache_of(tables: AccessControlTables) -> UserCache:
     return UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1000)
 
 
@@ -79,7 +79,7 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
         for full in (b"", b"carol@" + domain)
     ]
     for key in keys:
-        answers_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
+        cache_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     child.config = child.config.model_copy(
         update={
             "node": child.config.node.model_copy(update={"domains": ("example.org",)}),
@@ -88,14 +88,14 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
     )
     commands = CommandRegistry(child)
     for key in keys[:-1]:
-        answers_of(tables).invalidate(key)
+        cache_of(tables).invalidate(key)
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
     for key in keys[:-1]:
-        answers_of(tables).store_result(key, RESULT_NOT_FOUND, b"", int(time.time()) + 500)
+        cache_of(tables).store_result(key, RESULT_NOT_FOUND, b"", int(time.time()) + 500)
     shown = commands.call("auth_show", ["carol", "example.com"])
     assert (shown["state"], shown["algorithms"], shown["age"] >= 0) == ("known", ["MD5"], True)
     for key in keys:
-        answers_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
+        cache_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     assert commands.call("auth_drop", ["carol", "example.com"]) == "OK"
     assert tables.query_cache.count == 0
 
@@ -105,7 +105,7 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
     child.config = child.config.model_copy(update={"node": node})
     for domain in (b"listed.example", b"Voice", b"a.example", b"b.example"):
         key = subscriber_cache_key(b"carol", b"Voice", domain, b"")
-        answers_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
+        cache_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     auth = child.config.auth.model_copy(update={"realm": "Voice"})
     child.config = child.config.model_copy(update={"auth": auth})
     assert CommandRegistry(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
@@ -114,7 +114,7 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
 
 def test_auth_drop_without_user_clears_cache(child, tables):
     for number in range(50):
-        answers_of(tables).store_result(b"s%d" % number, RESULT_FOUND, b"\1", int(time.time()))
+        cache_of(tables).store_result(b"s%d" % number, RESULT_FOUND, b"\1", int(time.time()))
     assert CommandRegistry(child).call("auth_drop", []) == "OK"
     assert tables.query_cache.count == 0
 
@@ -190,35 +190,35 @@ def test_missing_table_keeps_previous_list(child, tables, known, generation):
     )
 
 
-class Loading:
+class ListLoadingWorker:
     """Worker that loads lists from a fake database."""
 
     def __init__(self, child: ChildProcessContext, directory: Path, first: bool) -> None:
         child = copy.copy(child)
         child.is_first_process_of_role = first
         self.world = World(directory)
-        self.asked: list[int] = []
+        self.query_kinds: list[int] = []
         self.status = {
             QueryKind.DOMAINS: QueryStatus.ANSWERED,
             QueryKind.ADDRESSES: QueryStatus.UNAVAILABLE,
         }
         self.lists = DatabaseTableCacheLoader(
-            child, child.tables.access_tables, self.world.worker, self.ask
+            child, child.tables.access_tables, self.world.worker, self.query
         )
 
-    def ask(self, kind: int, _fields: object, pending: Pending) -> None:
-        self.asked.append(kind)
+    def query(self, kind: int, _fields: object, pending: Pending) -> None:
+        self.query_kinds.append(kind)
         rows = [[b"new.example", None, b"0"]] if kind == QueryKind.DOMAINS else []
         status = self.status.get(QueryKind(kind), QueryStatus.FAILED)
         pending.finish(SimpleNamespace(status=status, rows=rows))
 
     def play(self, seconds: int) -> list[int]:
         """Tick once per second for `seconds` and return the kinds of query that were sent."""
-        self.asked.clear()
+        self.query_kinds.clear()
         for _ in range(seconds):
             self.world.wait(1)
             self.lists.tick()
-        return sorted(each for each in self.asked if each != QueryKind.HASHES)
+        return sorted(each for each in self.query_kinds if each != QueryKind.HASHES)
 
     @property
     def serves(self) -> bool:
@@ -229,8 +229,8 @@ class Loading:
 
 def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_factory):
     """A missing table is retried rarely; an unreachable database is retried soon."""
-    other = Loading(child, tmp_path_factory.mktemp("other"), first=False)
-    first = Loading(child, tmp_path_factory.mktemp("first"), first=True)
+    other = ListLoadingWorker(child, tmp_path_factory.mktemp("other"), first=False)
+    first = ListLoadingWorker(child, tmp_path_factory.mktemp("first"), first=True)
     assert first.play(1) == sorted(QUERY_KIND_BY_LIST_ID.values())
     assert first.play(9) == [QueryKind.ADDRESSES]
     assert first.lists.applied_version_by_table[DIALPLAN_TABLE_LIST_ID], (
@@ -239,14 +239,14 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     assert other.play(1) == []
     assert (first.serves, other.serves) == (True, True)
     assert first.play(300).count(QueryKind.DIALPLAN) == 1
-    assert first.asked.count(QueryKind.HASHES) == 1
+    assert first.query_kinds.count(QueryKind.HASHES) == 1
     tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
     first.play(1), other.play(1)
     assert (first.serves, other.serves) == (False, False)
     for loading in (first, other):
         loading.lists.reload_all_tables()
     assert QueryKind.DOMAINS in first.play(2)
-    assert QueryKind.HASHES in first.asked
+    assert QueryKind.HASHES in first.query_kinds
     assert other.play(1) == []
     assert other.serves
     other.world.worker.identity.domains.load_rows([])  # as if the objects had been recreated
@@ -255,7 +255,7 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
 
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_path_factory):
-    worker, served = Loading(child, tmp_path_factory.mktemp("own"), first=False), []
+    worker, served = ListLoadingWorker(child, tmp_path_factory.mktemp("own"), first=False), []
     page, place = tables.locate_shared_table_copy(DOMAIN_TABLE_LIST_ID)
     page.publish_rows(place, [[b"new.example", None, b"0"]])
     checksum_at = page._buffer_offset(page._list_offset(place), 1) + 8
@@ -274,7 +274,7 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     child, tables, tmp_path_factory, lines
 ):
     workers = [
-        Loading(child, tmp_path_factory.mktemp(f"{first}"), first=first) for first in (True, False)
+        ListLoadingWorker(child, tmp_path_factory.mktemp(f"{first}"), first=first) for first in (True, False)
     ]
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
@@ -311,7 +311,7 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
 def test_serving_worker_applies_long_list_incrementally_and_once(
     child, tables, tmp_path_factory, lines, monkeypatch
 ):
-    worker, groups = Loading(child, tmp_path_factory.mktemp("own"), first=True), []
+    worker, groups = ListLoadingWorker(child, tmp_path_factory.mktemp("own"), first=True), []
     worker.lists.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
@@ -429,7 +429,7 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     tables = open_shared_tables(config, log)
     now_ms = time.time_ns() // 1_000_000 + 1
     tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
-    answers_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
+    cache_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
     tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [[b"example.org", None, b"0"]])
     tables.close(clean=True)
     again = open_shared_tables(config, log)
@@ -455,7 +455,7 @@ def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
 
 
 def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeypatch):
-    user_cache = answers_of(tables)
+    user_cache = cache_of(tables)
     now = int(time.time())
     user_cache.store_result(b"sr\0known", RESULT_FOUND, b"", now)
     user_cache.store_result(b"sr\0absent", RESULT_NOT_FOUND, b"", now)

@@ -55,14 +55,14 @@ def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildS
     return child_slot
 
 
-def left(code: int) -> ProcessExit:
+def exit_with(code: int) -> ProcessExit:
     return ProcessExit(7, code)
 
 
 KILLED, TERMINATED, SEGV = (
     ProcessExit(7, None, number) for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV)
 )
-WAITS = [0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0]
+RESTART_DELAYS = [0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0]
 
 
 def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[float | str]:
@@ -83,25 +83,25 @@ def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[f
     [
         (KILLED, slot(), 0.1, [0] * 40),  # killed externally: does not predict another failure
         (TERMINATED, slot(), 0.1, [0] * 40),
-        (KILLED, slot(up=False), 0.1, [0] * 20 + WAITS),
-        (KILLED, slot(hung=True), 0.1, [0] * 5 + WAITS),  # killed by the supervisor
-        (SEGV, slot(), 0.1, [0] * 5 + WAITS),
-        (left(0), slot(), 0.1, [0] * 5 + WAITS),
-        (SEGV, slot(), 2.0, [0] * 5 + WAITS),
+        (KILLED, slot(up=False), 0.1, [0] * 20 + RESTART_DELAYS),
+        (KILLED, slot(hung=True), 0.1, [0] * 5 + RESTART_DELAYS),  # killed by the supervisor
+        (SEGV, slot(), 0.1, [0] * 5 + RESTART_DELAYS),
+        (exit_with(0), slot(), 0.1, [0] * 5 + RESTART_DELAYS),
+        (SEGV, slot(), 2.0, [0] * 5 + RESTART_DELAYS),
         # continues beyond the period that resets the backoff
-        (SEGV, slot(up=False), 9.0, [0, *WAITS]),
+        (SEGV, slot(up=False), 9.0, [0, *RESTART_DELAYS]),
         (SEGV, slot(), 2.5, [0] * 20),  # five in ten seconds
-        (left(ExitCode.BOOT_FAILED), slot(up=False), 0.1, [0, *WAITS]),
-        (SEGV, slot(up=False, hung=True), 0.1, [0, *WAITS]),
+        (exit_with(ExitCode.BOOT_FAILED), slot(up=False), 0.1, [0, *RESTART_DELAYS]),
+        (SEGV, slot(up=False, hung=True), 0.1, [0, *RESTART_DELAYS]),
         *(
-            (left(code), slot(ever_up=False, up=False), 0.1, ["udp worker could not start"])
+            (exit_with(code), slot(ever_up=False, up=False), 0.1, ["udp worker could not start"])
             for code in (ExitCode.BOOT_FAILED, ExitCode.CONFIG_ERROR, ExitCode.SHM_CORRUPT)
         ),
         (
             SEGV,
             slot(ever_up=False, up=False),
             0.1,
-            [0, *WAITS[:4], "udp worker exited 6 times during startup: killed by SIGSEGV"],
+            [0, *RESTART_DELAYS[:4], "udp worker exited 6 times during startup: killed by SIGSEGV"],
         ),
         (
             ProcessExit(7, None, signal.SIGABRT),
@@ -137,8 +137,8 @@ def test_slot_is_failing_while_awaiting_restart_after_failure():
 def test_exit_descriptions():
     assert str(KILLED) == "killed by SIGKILL"
     assert str(ProcessExit(1, None, 99)) == "killed by signal 99"
-    assert str(left(3)) == "exit status 3 (boot failed)"
-    assert str(left(77)) == "exit status 77 (unknown)"
+    assert str(exit_with(3)) == "exit status 3 (boot failed)"
+    assert str(exit_with(77)) == "exit status 77 (unknown)"
 
 
 def test_titles_count_from_one():
@@ -165,14 +165,14 @@ def resources() -> Iterator[SupervisorResources]:
         os.close(fd)
 
 
-class Short(set[int]):
+class FailingSet(set[int]):
     """Set whose first update raises MemoryError."""
 
-    refused = False
+    has_failed = False
 
     def update(self, *others: object) -> None:
-        if not self.refused:
-            self.refused = True
+        if not self.has_failed:
+            self.has_failed = True
             raise MemoryError
         super().update(*others)  # type: ignore[arg-type]
 
@@ -190,7 +190,7 @@ def test_all_children_that_reported_ready_are_up(resources, count):
 
 def test_readiness_report_survives_memory_error(resources):
     os.write(resources.readiness_pipe[1], struct.pack("=2i", 7, 8))
-    short = Short()
+    short = FailingSet()
     with pytest.raises(MemoryError):
         resources.read_ready_pids(short)
     os.write(resources.readiness_pipe[1], struct.pack("=i", 9))
@@ -206,7 +206,7 @@ def test_signals_survive_memory_error(resources):
         signal.raise_signal(number)
     try:
         with pytest.raises(MemoryError):
-            waiter.wait(None, SimpleNamespace(extend=Short().update))
+            waiter.wait(None, SimpleNamespace(extend=FailingSet().update))
         waiter.watch_fd(
             resources.readiness_pipe[0],
             lambda: read.append(os.read(resources.readiness_pipe[0], 9)),

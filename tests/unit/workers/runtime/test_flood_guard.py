@@ -39,7 +39,7 @@ TEN_YEARS = 3_650 * 86_400
 RESPONSE = b"SIP/2.0 200 OK\r\n\r\n"
 
 
-class Gate:
+class GuardSetup:
     """Flood guard that allows five requests per second."""
 
     def __init__(self, log: Log, *trusted: str) -> None:
@@ -63,7 +63,7 @@ class Gate:
         )
         self.guard.now_ms = 1_000_500
 
-    def passed(self, host: str, count: int, data: bytes = REQUEST) -> int:
+    def count_passed(self, host: str, count: int, data: bytes = REQUEST) -> int:
         from workers.udp.datagrams import is_dropped_by_flood_guard
 
         sockaddr = Address.parse(host.encode(), 5060).sockaddr
@@ -71,8 +71,8 @@ class Gate:
 
 
 @pytest.fixture
-def gate(log: Log) -> Gate:
-    return Gate(log)
+def gate(log: Log) -> GuardSetup:
+    return GuardSetup(log)
 
 
 @pytest.mark.parametrize(
@@ -85,46 +85,46 @@ def gate(log: Log) -> Gate:
     ],
 )
 def test_source_is_ipv4_address_or_ipv6_network(gate, host, mate, stranger):
-    assert gate.passed(host, 10) == 6  # the sixth exceeds the limit, the seventh is dropped
-    assert gate.passed(mate, 3) == 0
-    assert gate.passed(stranger, 3) == 3
+    assert gate.count_passed(host, 10) == 6  # the sixth exceeds the limit, the seventh is dropped
+    assert gate.count_passed(mate, 3) == 0
+    assert gate.count_passed(stranger, 3) == 3
     assert [source for source, _ in gate.sources.list_bans(1_000_500)] == [parse_source_key(host)]
     assert gate.counters.get(ids.FLOOD_STOPPED) == 7
     assert gate.counters.get(ids.FLOOD_BANS) == 1
 
 
 def test_new_source_passes_even_if_it_evicts_another(gate):
-    assert all(gate.passed(f"192.0.2.{number}", 1) for number in range(1, 255))
+    assert all(gate.count_passed(f"192.0.2.{number}", 1) for number in range(1, 255))
     assert gate.counters.get(ids.FLOOD_DISPLACED) > 0
 
 
 def test_ban_expires(gate):
-    gate.passed("192.0.2.1", 10)
+    gate.count_passed("192.0.2.1", 10)
     gate.guard.now_ms += 44_999
-    assert gate.passed("192.0.2.1", 1) == 0
+    assert gate.count_passed("192.0.2.1", 1) == 0
     gate.guard.now_ms += 1
-    assert gate.passed("192.0.2.1", 5) == 5
+    assert gate.count_passed("192.0.2.1", 5) == 5
 
 
 def test_responses_are_not_counted_and_pass(gate):
-    assert gate.passed("192.0.2.1", 100, RESPONSE) == 100
-    assert gate.passed("192.0.2.1", 10, REQUEST) == 6
-    assert gate.passed("192.0.2.1", 10, RESPONSE) == 10
-    assert gate.passed("192.0.2.1", 10, b"SIP/2.") == 0
-    assert gate.passed("192.0.2.2", 10, b"") == 6
+    assert gate.count_passed("192.0.2.1", 100, RESPONSE) == 100
+    assert gate.count_passed("192.0.2.1", 10, REQUEST) == 6
+    assert gate.count_passed("192.0.2.1", 10, RESPONSE) == 10
+    assert gate.count_passed("192.0.2.1", 10, b"SIP/2.") == 0
+    assert gate.count_passed("192.0.2.2", 10, b"") == 6
 
 
 def test_trusted_networks_are_never_banned(log):
-    gate = Gate(log, "10.0.0.0/8", "2001:db8::/32")
+    gate = GuardSetup(log, "10.0.0.0/8", "2001:db8::/32")
     for host in ("10.1.2.3", "2001:db8:9::1"):
-        assert gate.passed(host, 100) == 100
-    assert gate.passed("11.1.2.3", 100) == 6
+        assert gate.count_passed(host, 100) == 100
+    assert gate.count_passed("11.1.2.3", 100) == 6
     assert gate.counters.get(ids.FLOOD_BANS) == 1
 
 
 def test_each_ban_is_logged_once(gate, lines):
     gate.guard.now_ms = 1_000_700  # six in 0.7 s
-    gate.passed("192.0.2.1", 1_000)
+    gate.count_passed("192.0.2.1", 1_000)
     (line,) = lines
     assert "source banned source=192.0.2.1 rate=9 seconds=45" in line
 
@@ -133,7 +133,7 @@ def test_ban_raises_event_for_history_and_webhooks(gate, log):
     events = Inbox.create(None, 4_096)
     log.set_event_inbox(events, list)
     began = wall_ms()
-    gate.passed("192.0.2.1", 10)
+    gate.count_passed("192.0.2.1", 10)
     (history_event,) = [HistoryEvent.decode(data) for *_, data in events.pop_batch(9)]
     who = b"192.0.2.1"
     assert (
@@ -162,7 +162,7 @@ def bans(gate, log, shared) -> SourceBanManager:
     )
 
 
-def banned(gate: Gate) -> dict[str, int]:
+def banned(gate: GuardSetup) -> dict[str, int]:
     """Return the remaining seconds of each ban, by source."""
     found = gate.sources.list_bans(monotonic_ms())
     return {format_source_key(source): round(left_ms / 1_000) for source, left_ms in found}
@@ -287,9 +287,9 @@ def test_some_emergency_calls_get_through_a_ban(gate):
 
 
 def test_displaced_sources_are_counted(gate):
-    assert (gate.passed("192.0.2.1", 9), gate.counters.get(ids.FLOOD_DISPLACED)) == (6, 0)
+    assert (gate.count_passed("192.0.2.1", 9), gate.counters.get(ids.FLOOD_DISPLACED)) == (6, 0)
     for number in range(200):
-        gate.passed(f"198.51.100.{number}", 1)
+        gate.count_passed(f"198.51.100.{number}", 1)
     assert gate.counters.get(ids.FLOOD_DISPLACED) > 100
 
 

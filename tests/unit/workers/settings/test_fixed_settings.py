@@ -65,7 +65,7 @@ from workers.udp.process import (
 )
 from workers.udp.revision import build_server_identity
 
-GIVEN: dict[str, dict[str, Any]] = {
+NON_DEFAULT_SETTINGS: dict[str, dict[str, Any]] = {
     "auth": {
         "enabled": True,
         "cache": 5_000,
@@ -123,11 +123,11 @@ GIVEN: dict[str, dict[str, Any]] = {
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    """Return a configuration in which every value of `GIVEN` differs from its default."""
+    """Return a configuration in which every value of `NON_DEFAULT_SETTINGS` differs from its default."""
     kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    given = Config.model_validate({**kept, **GIVEN})
+    given = Config.model_validate({**kept, **NON_DEFAULT_SETTINGS})
     usual = Config()
-    for section, values in GIVEN.items():
+    for section, values in NON_DEFAULT_SETTINGS.items():
         for name in values:
             assert getattr(getattr(given, section), name) != getattr(getattr(usual, section), name)
     return given

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[4]
 SCRIPTS = [ROOT / "conf" / "routing.py", *sorted((ROOT / "conf" / "examples").glob("*.py"))]
 
 
-def written(directory: Path, text: str) -> Path:
+def write_policy(directory: Path, text: str) -> Path:
     (file := directory / "policy.py").write_text(text)
     return file
 
@@ -38,7 +38,7 @@ def test_shipped_policies_pass_lint(file):
     assert lint_findings(file, load_config(settings.with_suffix(".toml")), warnings=True) == []
 
 
-TIMED = "from proxy.routing.server import every\n" + "\n".join(
+PERIODIC_POLICY = "from proxy.routing.server import every\n" + "\n".join(
     f"@every(5)\nasync def _work{number}(server): pass" for number in range(MAX_PERIODIC_JOBS)
 )
 
@@ -54,14 +54,14 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
         ("1 / 0", "running the routing script failed: ZeroDivisionError("),
         ("raise SystemExit", "running the routing script failed: SystemExit()"),
         (
-            f"{TIMED}\nlast = every(5)(on_request)",
+            f"{PERIODIC_POLICY}\nlast = every(5)(on_request)",
             f"more than {MAX_PERIODIC_JOBS} functions are decorated",
         ),
-        (TIMED, ""),
+        (PERIODIC_POLICY, ""),
     ],
 )
 def test_unusable_policy_is_rejected(text, told, tmp_path):
-    file = written(tmp_path, f"async def on_request(request): pass\n{text}\n")
+    file = write_policy(tmp_path, f"async def on_request(request): pass\n{text}\n")
     if not told:
         assert len(load_policy(file).periodic_tasks) == MAX_PERIODIC_JOBS
         assert "sipherd_routing" not in sys.modules, (
@@ -99,13 +99,13 @@ def test_unusable_policy_is_rejected(text, told, tmp_path):
     ],
 )
 def test_errors_that_would_fail_first_call_are_reported(text, told, tmp_path):
-    file = written(tmp_path, text + "\n")
+    file = write_policy(tmp_path, text + "\n")
     assert lint_findings(file) == told
 
 
 @pytest.mark.compiled
 def test_unknown_attributes_are_reported(tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path,
         "from proxy.routing.request import Request\n"
         "async def on_request(request):\n    request.lokup()\n    call(request)\n"
@@ -199,7 +199,7 @@ async def on_request(request):
     ],
 )
 def test_missing_await_is_reported(text, name, tmp_path):
-    file = written(tmp_path, f"{HELPERS}    {text}\n")
+    file = write_policy(tmp_path, f"{HELPERS}    {text}\n")
     (told,) = lint_findings(file)
     assert told.partition(": ")[2] == f"{name}() is never awaited: write `await {name}(...)`."
     with pytest.raises(ConfigError, match="is never awaited"):
@@ -246,14 +246,14 @@ def refuse(file: Path) -> None:
     ],
 )
 def test_deferred_or_unneeded_await_is_accepted(text, tmp_path):
-    file = written(tmp_path, f"{HELPERS}    {text}\n")
+    file = write_policy(tmp_path, f"{HELPERS}    {text}\n")
     assert lint_findings(file) == []
     refuse(file)
 
 
 def test_request_is_tracked_through_function_calls(tmp_path):
     """This includes calls to functions defined earlier and to methods of the same class."""
-    file = written(
+    file = write_policy(
         tmp_path,
         "from functools import lru_cache\n"
         "async def on_request(request):\n    first(request)\n"
@@ -281,7 +281,7 @@ def test_request_is_tracked_through_function_calls(tmp_path):
 
 
 def test_request_parameters_are_inferred_from_calls(tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path,
         "async def on_request(request, /):\n    request.qq, request.qq\n"
         "    marked(request), many(1, request); Guard.waits(request)\n"
@@ -310,7 +310,7 @@ def test_request_parameters_are_inferred_from_calls(tmp_path):
     ],
 )
 def test_request_argument_position_accounts_for_method_binding(method, call, tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path,
         f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
         f"guard = Guard()\nasync def on_request(request):\n    {call}1, request)\n",
@@ -321,7 +321,7 @@ def test_request_argument_position_accounts_for_method_binding(method, call, tmp
 
 
 def test_request_and_reply_are_tracked_at_any_argument_position(tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path,
         "async def on_request(request): pass\n"
         "def on_reply(request, reply):\n    one(1, request, reply), two(a=reply, b=request)\n"
@@ -376,7 +376,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             f"    async def knows(self, user):\n        user.{call}()\n",
             encoding="utf-8-sig",
         )
-    file = written(tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n")
+    file = write_policy(tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n")
     try:
         told, script = lint_findings(file, Config()), load_policy(file)
     finally:
@@ -495,7 +495,7 @@ def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path
 
 
 def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
-    script = load_policy(written(tmp_path, "async def on_request(request): pass\n"))
+    script = load_policy(write_policy(tmp_path, "async def on_request(request): pass\n"))
     running = script.on_request(None)
     assert not script.unload_if_no_handler_running()
     running.close()
@@ -541,7 +541,7 @@ def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monk
         text = f"from proxy.routing.request import Request\n{other.format(name)}"
         (tmp_path / "own_rules.py").write_text(text)
         text = "import own_rules" if is_imported else text
-        script = load_policy(written(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
+        script = load_policy(write_policy(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
         sys.modules.pop("own_rules", None)
         assert (
             script.uses_transfers,
@@ -557,7 +557,7 @@ def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatc
     (tmp_path / "bought.py").write_text("def other(request):\n    request.park()")
     py_compile.compile(str(tmp_path / "bought.py"), str(tmp_path / "sealed.pyc"))
     text = "import own.rules, sealed\nclass Odd: __module__ = [5]\nasync def on_request(r): pass\n"
-    file = written(tmp_path, text)
+    file = write_policy(tmp_path, text)
     try:
         assert load_policy(file).uses_topology_hiding
         assert lint_findings(file) == [], "a module without source is not linted"
@@ -566,7 +566,7 @@ def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatc
 
 
 def test_features_enabled_indirectly_are_accepted(tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')"
     )
     given = {"flood": {"wrong_passwords": 5}, "webhook": {"url": "http://h"}}
@@ -607,7 +607,7 @@ def test_periodic_tasks_are_linted(tmp_path):
 
 
 def test_dynamically_defined_names_are_not_errors(tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path,
         "from __future__ import annotations\n"
         "from dataclasses import dataclass\nfrom proxy.routing.request import Request\n"
@@ -624,7 +624,7 @@ def test_dynamically_defined_names_are_not_errors(tmp_path):
 
 
 def test_all_errors_and_unreadable_policy_are_reported(tmp_path):
-    file = written(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
+    file = write_policy(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
     assert lint_findings(file) == [
         f"{line}: a request has no attribute `qq`." for line in range(2, 32)
     ]
@@ -718,7 +718,7 @@ async def on_request(request):
     ],
 )
 def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
-    file = written(tmp_path, f"{BELOW}    {text}\n")
+    file = write_policy(tmp_path, f"{BELOW}    {text}\n")
     assert lint_findings(file) == [f"9: {told}"]
 
 
@@ -828,13 +828,13 @@ def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
     ],
 )
 def test_legal_but_suspicious_code_gives_warning(text, told, tmp_path):
-    file = written(tmp_path, f"{BELOW}    {text}\n")
+    file = write_policy(tmp_path, f"{BELOW}    {text}\n")
     assert lint_findings(file, warnings=True) == [f"9: {told}"]
     assert lint_findings(file) == [], "a warning does not block a reload"
 
 
 def test_blocking_call_in_helper_function_gives_warning(tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path,
         "import time\ndef wait_for(request):\n    time.sleep(3)\n"
         "def prepare():\n    time.sleep(0.001)\nprepare()\n"
@@ -845,7 +845,7 @@ def test_blocking_call_in_helper_function_gives_warning(tmp_path):
 
 
 def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
-    file = written(
+    file = write_policy(
         tmp_path,
         f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n",
     )
@@ -891,12 +891,12 @@ def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
     ],
 )
 def test_valid_code_gives_no_warning(text, tmp_path):
-    file = written(tmp_path, f"{BELOW}    {text}\n")
+    file = write_policy(tmp_path, f"{BELOW}    {text}\n")
     assert lint_findings(file, warnings=True) == []
 
 
 def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):
-    file = written(tmp_path, "async def on_request(request): pass\n")
+    file = write_policy(tmp_path, "async def on_request(request): pass\n")
     code = compile_script(file)
     script = run_script(code, file)
     file.write_text("async def on_request(request): request.authorize()\n")

@@ -26,7 +26,7 @@ from workers.udp.revision import WorkerConfigRevision
 
 # Which part of a worker follows a setting: (section, setting, another value), and what it is then.
 # fmt: off
-FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
+APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("auth", "algorithms", ("MD5",)): (
         lambda w: w.features[Authentication].rules.algorithms, (MD5,)),
     ("auth", "allow_rfc2069", True): (
@@ -108,14 +108,14 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
         lambda w: w.emergency_matcher.numbers, [b"110", b"117", b"118", b"144"]),
 }
 # fmt: on
-ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
+TESTED_ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
     ("dialog", "lamps_show_callers"): "the notifier",
     ("dialog", "race_condition_timeout"): "the timekeeper",
     ("dialog", "renegotiate"): "control, which transfers calls",
     ("ratelimit", "pipes"): "test_flood_guard.py",
     ("routing", "script"): "test_reload.py",
 }
-SECTIONS = {section for section, _, _ in FOLLOWED}
+SECTIONS = {section for section, _, _ in APPLIED_BY_WORKER}
 
 
 @pytest.fixture
@@ -126,13 +126,13 @@ def config(config: Config) -> Config:
 
 
 def test_every_reloadable_setting_is_covered():
-    known = {(section, name) for section, name, _ in FOLLOWED} | ELSEWHERE.keys()
+    known = {(section, name) for section, name, _ in APPLIED_BY_WORKER} | TESTED_ELSEWHERE.keys()
     live = {(section, name) for section in SECTIONS for name in RELOADABLE_SETTINGS[section]}
     assert live == known
 
 
 @pytest.mark.parametrize(
-    ("changed", "seen"), FOLLOWED.items(), ids=[f"{where}-{name}" for where, name, _ in FOLLOWED]
+    ("changed", "seen"), APPLIED_BY_WORKER.items(), ids=[f"{where}-{name}" for where, name, _ in APPLIED_BY_WORKER]
 )
 def test_worker_applies_reloaded_setting(changed, seen, child, config, tmp_path):
     section, name, value = changed

@@ -49,7 +49,7 @@ def trust_store(directory: Path, crl: bytes = b"") -> TrustStore:
     return TrustStore(load_config(write_settings(directory, REVOKED if crl else "")).stir)
 
 
-def below(*extensions: x509.ExtensionType) -> CertificateWithKey:
+def signer_under(*extensions: x509.ExtensionType) -> CertificateWithKey:
     """Return a signer whose issuer has these extensions."""
     return issue_signer_certificate("1234", issue_certificate("Issuer", ROOT, *extensions))
 
@@ -89,10 +89,10 @@ UNUSABLE = {
         NO_CHAIN,
     ),
     "issued by a signer": (lambda: issue_signer_certificate("1", THEIR_SIGNER), NO_CHAIN),
-    "issuer is no CA": (lambda: below(x509.BasicConstraints(False, None)), NO_CHAIN),
-    "issuer without constraints": (lambda: below(build_key_usage(True)), NO_CHAIN),
+    "issuer is no CA": (lambda: signer_under(x509.BasicConstraints(False, None)), NO_CHAIN),
+    "issuer without constraints": (lambda: signer_under(build_key_usage(True)), NO_CHAIN),
     "issuer may not sign": (
-        lambda: below(x509.BasicConstraints(True, None), build_key_usage(False)),
+        lambda: signer_under(x509.BasicConstraints(True, None), build_key_usage(False)),
         NO_CHAIN,
     ),
     "path too long": (

@@ -70,7 +70,7 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
     return dialog_record
 
 
-def keep(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -> None:
+def store(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -> None:
     stamp = mirror.table.read_with_commit_stamp(record.key)[1]
     assert mirror.table.commit(record.key, stamp, payload or encode(record), 0, 0)
 
@@ -90,7 +90,7 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     table, now = mirror.table, int(time.time())
     damaged, theirs, ended = call(), call(80_000, 2, node=9), call(0, 3)
     ended.state = DialogState.DELETED
-    keep(mirror, damaged, b"x")
+    store(mirror, damaged, b"x")
     mirror.queue_changed_keys([damaged.key]), mirror.flush()
     insert(mirror, damaged), insert(mirror, theirs), insert(mirror, ended)
     assert (mirror.reconcile_with_database(), table.count, table.gauge_total) == (
@@ -111,7 +111,7 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
 def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, ours, later, counts):
     known = call(ours, node=9)
     known.version += later
-    keep(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
+    store(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
     assert mirror.reconcile_with_database() == counts
     dialog_record = decode(known.key, mirror.table.read_with_commit_stamp(known.key)[0])
     assert (dialog_record.timeout_at - known.timeout_at, dialog_record.node) == (
@@ -121,14 +121,14 @@ def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, o
 
 
 def test_dialog_has_exactly_one_row_that_matches_table(mirror):
-    keep(mirror, known := call(-9))
+    store(mirror, known := call(-9))
     insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.reconcile_with_database()
     assert versions(mirror) == [known.version]
     execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), rescan(mirror)
     assert versions(mirror) == [known.version], "an outdated row is replaced"
-    keep(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
+    store(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
     assert versions(mirror) == [known.version], "the clock was ahead"
-    keep(mirror, known := call(-25)), mirror.queue_changed_keys([known.key])
+    store(mirror, known := call(-25)), mirror.queue_changed_keys([known.key])
     mirror.record_version_at_last_shutdown = record_version_for_time(int(time.time()))
     assert versions(mirror) == [known.version], (
         "its row exists, so it did not end during the downtime"
@@ -136,7 +136,7 @@ def test_dialog_has_exactly_one_row_that_matches_table(mirror):
 
 
 def test_rows_are_rewritten_once_on_request(mirror):
-    keep(mirror, call()), insert(mirror, call())
+    store(mirror, call()), insert(mirror, call())
     for number in (2, 3):
         insert(mirror, call(90_000, number))  # written with a wrong clock
     written = []
@@ -163,14 +163,14 @@ def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {judge}")
     spoken = call()
     spoken.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_at_ms=1)]
-    keep(mirror, spoken), mirror.reconcile_with_database()
+    store(mirror, spoken), mirror.reconcile_with_database()
     assert versions(mirror) == [spoken.version]
 
 
 def test_unusable_table_is_logged_once_per_outage(mirror, lines):
     for second in (1, 2):
         mirror.reconcile_with_database(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
-        keep(mirror, known := call(second)), mirror.queue_changed_keys([known.key])
+        store(mirror, known := call(second)), mirror.queue_changed_keys([known.key])
         for step in (mirror.flush, mirror.reconcile_with_database):
             with pytest.raises(DatabaseUnavailable):
                 step()
@@ -179,7 +179,7 @@ def test_unusable_table_is_logged_once_per_outage(mirror, lines):
 
 
 def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
-    keep(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
+    store(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
     mirror.reconcile_with_database()
     assert (
         decode(known.key, mirror.table.read_with_commit_stamp(known.key)[0]).version > known.version
@@ -190,7 +190,7 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
     mark_no_records_lost_since(mirror.table, time.time() - 50)
     ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
     theirs.owner_node = 7
-    keep(mirror, damaged, b"x")
+    store(mirror, damaged, b"x")
     for dialog_record in (ended, earlier, theirs, damaged):
         dialog_record.created_ms = no_records_lost_since_ms(mirror.table) - (
             dialog_record is earlier
@@ -209,12 +209,12 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
     mirror.record_version_at_last_shutdown = later.version
-    keep(mirror, held), table.lock_stripe(table.hash_key(held.key) & table.lock_stripe_mask)
+    store(mirror, held), table.lock_stripe(table.hash_key(held.key) & table.lock_stripe_mask)
     assert mirror.compute_row_changes(held.key, encode(held)) is None
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(held.key)))
     # changed concurrently
-    keep(mirror, later), mirror.compute_row_changes(later.key, encode(call(-1, 3)))
-    keep(mirror, ended), mirror.queue_all_records()
+    store(mirror, later), mirror.compute_row_changes(later.key, encode(call(-1, 3)))
+    store(mirror, ended), mirror.queue_all_records()
     assert (versions(mirror), table.count) == ([later.version], 1)
 
 
@@ -223,6 +223,6 @@ def test_dialog_too_large_for_row_is_logged(mirror, lines, monkeypatch):
         raise CorruptRecord("too large")
 
     monkeypatch.setattr("workers.storage.dialog_mirror.dialog_row", too_large)
-    keep(mirror, call()), mirror.reconcile_with_database()
+    store(mirror, call()), mirror.reconcile_with_database()
     assert (versions(mirror), mirror.counters.get(ids.STORAGE_ROWS_REFUSED)) == ([], 1)
     assert "row refused table=dialog key=" in lines[-1]

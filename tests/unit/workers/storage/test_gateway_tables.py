@@ -75,7 +75,7 @@ def insert(database: Database, *rows: str) -> None:
         database.run_in_transaction(lambda connection, row=row: connection.execute(text(row)))
 
 
-def offered(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
+def with_gateway_sets(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
     """Return a copy of `child` as it would be after a reload with these gateway sets."""
     made = copy(child)
     made.config = child.config.model_copy(update={"gateways": gateways})
@@ -88,7 +88,7 @@ def wait_for(tables: GatewayTableLoader) -> None:
     tables._thread.join()
 
 
-def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -> None:
+def load_synchronously(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make reload commands load the tables synchronously."""
 
     def read(_query: bytes) -> bool:
@@ -98,7 +98,7 @@ def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: SimpleNamespace(put=read))
 
 
-def books(child: Any) -> set[str]:
+def snapshot_files(child: Any) -> set[str]:
     return {path.name for path in child.config.node.runtime_dir.glob("*.book")}
 
 
@@ -109,7 +109,7 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     for _ in range(MAX_SNAPSHOT_FILES + 2):
         tables._load(configured_gateway_tables(child.config))
     last = child.tables.gateways.snapshot_generation
-    assert books(child) == {
+    assert snapshot_files(child) == {
         f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)
     }
     assert len(tables._open_route_snapshots) == MAX_SNAPSHOT_FILES
@@ -166,7 +166,7 @@ def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_pa
 
 def test_readers_see_latest_snapshot(child, database):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
-    child.config = offered(child, {"own": own, **child.config.gateways}).config
+    child.config = with_gateway_sets(child, {"own": own, **child.config.gateways}).config
     insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
     source, found = (
         GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways),
@@ -189,12 +189,12 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     read = child.tables.gateways.snapshot_generation
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
-        expected = offered(child, {**child.config.gateways, **same})
+        expected = with_gateway_sets(child, {**child.config.gateways, **same})
         assert tables.prepare_reload(expected) is not None, "no table is added"
     another = {"routes": GatewaySetSettings(table="dispatcher")}
-    assert tables.prepare_reload(offered(child, another)) is None
+    assert tables.prepare_reload(with_gateway_sets(child, another)) is None
     more = {**child.config.gateways, "sets": GatewaySetSettings(table="dispatcher")}
-    expected = offered(child, more)
+    expected = with_gateway_sets(child, more)
     assert tables.prepare_reload(expected) is None
     tables.start_load_if_due(0.0), wait_for(tables)
     assert child.tables.gateways.snapshot_generation == read + 1
@@ -203,7 +203,7 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     child.config = expected.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
     assert child.tables.gateways.snapshot_generation == read + 1, "the tables are not read twice"
-    other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
+    other = with_gateway_sets(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
     began = time.monotonic()
     assert tables.prepare_reload(other) is None
     assert tables._config_reload_deadline >= began + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
@@ -212,7 +212,7 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
 
 
 def test_reload_waits_for_added_media_relay_table(child, database):
-    expected = offered(child, {**child.config.gateways})
+    expected = with_gateway_sets(child, {**child.config.gateways})
     media = child.config.media.model_copy(update={"table": "rtpengine"})
     expected.config = expected.config.model_copy(update={"media": media})
     tables = GatewayTableLoader(child, [database])
@@ -236,7 +236,7 @@ def test_reload_waits_for_added_media_relay_table(child, database):
 def test_tables_read_before_and_after_reload(child, held, wanted, read):
     def with_tables(names: str) -> Any:
         sets = {name: GatewaySetSettings(table="dispatcher") for name in names.strip("m")}
-        made = offered(child, sets)
+        made = with_gateway_sets(child, sets)
         media = child.config.media.model_copy(update={"table": "rtpengine" * ("m" in names)})
         made.config = made.config.model_copy(update={"media": media})
         return made
@@ -270,7 +270,7 @@ def test_load_in_progress_is_visible_and_loads_are_serialized(child):
     tables.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0)
     may_end.set()
     assert tables._thread is first
-    tables.prepare_reload(offered(child, {}))  # must not discard the pending request
+    tables.prepare_reload(with_gateway_sets(child, {}))  # must not discard the pending request
     wait_for(tables), tables.start_load_if_due(0.0), wait_for(tables)
     assert (seen, table.is_loading_from_db) == ([True, True], False)
 
@@ -316,7 +316,7 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     assert carrier == "dr_carriers 2: gwlist refers to unknown gone"
     own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
     monkeypatch.setattr(gateway_rows, "MAX_GATEWAYS", 5)  # x, y, two carriers, a
-    found = describe_invalid_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
+    found = describe_invalid_rows(url, with_gateway_sets(child, {**child.config.gateways, "own": own}).config)
     assert found[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
@@ -341,7 +341,7 @@ def test_all_sets_are_counted_and_rules_see_only_their_own_table(child, database
     )
     sets = {"sets": GatewaySetSettings(table="dispatcher"), **child.config.gateways}
     GatewayTableLoader(child, [database])._load(
-        configured_gateway_tables(offered(child, sets).config)
+        configured_gateway_tables(with_gateway_sets(child, sets).config)
     )
     assert "gateways loaded gateways=4 prefixes=4 ignored=1" in lines[-1]
 
@@ -425,10 +425,10 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     )
     sets = {"sets": {"table": "dispatcher"}, "media": {"table": "load_balancer"}}
     expected = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
-    child.config = offered(child, expected).config
+    child.config = with_gateway_sets(child, expected).config
     tables, commands = GatewayTableLoader(child, [database]), CommandRegistry(child)
 
-    obey_commands(tables, monkeypatch)
+    load_synchronously(tables, monkeypatch)
     assert commands.call("ds_reload", {}) == "OK"
     (first, _) = commands.call("ds_list", ["full"])["PARTITIONS"][0]["SETS"]
     shown = [(each["URI"], each["priority"]) for each in first["Destinations"]]
@@ -457,10 +457,10 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
 
 def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatch):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
-    child.config = offered(child, {**child.config.gateways, "own": own}).config
+    child.config = with_gateway_sets(child, {**child.config.gateways, "own": own}).config
     tables, commands = GatewayTableLoader(child, [database]), CommandRegistry(child)
 
-    obey_commands(tables, monkeypatch)
+    load_synchronously(tables, monkeypatch)
 
     def states() -> list[str]:
         found = [each["State"] for each in commands.call("dr_gw_status", {})["Gateways"]]

@@ -95,7 +95,7 @@ def put(mirror: LocationSqlMirror, *bindings: Binding, key: bytes = AOR) -> None
     mirror.queue_changed_keys([key]), mirror.flush()
 
 
-def at(second: int, binding: Binding) -> Binding:
+def changed_at(second: int, binding: Binding) -> Binding:
     """Return `binding`, marked as changed `second` seconds from now."""
     binding.version, binding.modified = record_version_for_time(NOW + second), NOW + second
     return binding
@@ -233,7 +233,7 @@ def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, 
     there.version = gone.version = record_version_for_time(NOW - 9)
     mirror.record_version_at_last_shutdown = record_version_for_time(NOW)
     assert mirror.compute_row_changes(AOR, encode([there])) is None, "it expires at the same moment"
-    commit_bindings(child.tables.location, AOR, 0, [there, gone, at(0, phone(b"sip:since@h"))])
+    commit_bindings(child.tables.location, AOR, 0, [there, gone, changed_at(0, phone(b"sip:since@h"))])
     assert write(mirror) == ["sip:since@h"]
     assert [each.flags for each in stored(child)] == [TOMBSTONE_FLAG, 0]
 
@@ -465,8 +465,8 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     assert "row not loaded table=location key=alice@example.com error=" in lines[-1]
     assert write(other) == ["sip:a@h1"]
-    put(mirror, at(0, phone(b"sip:a@h1")))
-    gone = at(1, make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8))
+    put(mirror, changed_at(0, phone(b"sip:a@h1")))
+    gone = changed_at(1, make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8))
     mirror.database.run_in_transaction(
         lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
     )
@@ -518,15 +518,15 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
             assert numbers == sorted(numbers)
         return "old" not in execute(mirror, "SELECT user_agent FROM location")
 
-    found = [is_written_whole(at(second, phone(b"sip:a@h"))) for second in (1, 2, 3)]
+    found = [is_written_whole(changed_at(second, phone(b"sip:a@h"))) for second in (1, 2, 3)]
     execute(mirror, "UPDATE location SET kv_store = NULL WHERE username = 'u1'")
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    found += [is_written_whole(at(second, phone(b"sip:a@h"))) for second in (4, 5)]
+    found += [is_written_whole(changed_at(second, phone(b"sip:a@h"))) for second in (4, 5)]
     now += 20
-    found.append(is_written_whole(at(6, phone(b"sip:a@h"))))
+    found.append(is_written_whole(changed_at(6, phone(b"sip:a@h"))))
     assert found == [True, False, False, True, True, False]
-    assert is_written_whole(at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
+    assert is_written_whole(changed_at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
         "all bindings have been removed"
     )
     counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.STORAGE_COMPARISONS)
@@ -541,7 +541,7 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
             gone = [
                 make_binding_tombstone(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")
             ]
-            put(mirror, *(at(second, each) for each in gone), key=key)
+            put(mirror, *(changed_at(second, each) for each in gone), key=key)
         assert sorted(key for key, _ in other.tombstone_table.read_new_tombstones()) == [
             AOR,
             AOR,
@@ -554,7 +554,7 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     assert other.tombstone_table.read_new_tombstones() == [], (
         "old removals are not read every second"
     )
-    put(mirror), put(mirror, at(0, phone(b"sip:a@h")), key=bob)
+    put(mirror), put(mirror, changed_at(0, phone(b"sip:a@h")), key=bob)
     other.reconcile_with_database()
     assert other.table.read_with_commit_stamp(AOR)[0] is None, (
         "no tombstone is stored for an unknown AoR"
@@ -575,28 +575,28 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
         execute(mirror, "DROP INDEX username_domain_idx")
     other, key, (gone,) = make_mirror(), user + b"@example.com", wildcard_contact_bindings()
     other.reconcile_with_database()
-    put(mirror, at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
+    put(mirror, changed_at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
     commit_bindings(
         other.table,
         b"bob@example.com",
         other.table.read_with_commit_stamp(b"bob@example.com")[1],
-        [at(1, make_binding_tombstone(gone, NOW, 8))],
+        [changed_at(1, make_binding_tombstone(gone, NOW, 8))],
     )
     other.queue_changed_keys([b"bob@example.com"])
-    put(mirror, at(0, phone(b"sip:before@h")), at(2, phone(b"sip:later@h")), key=key)
-    put(mirror, at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
-    put(other, at(1, make_binding_tombstone(gone, NOW, 8)), key=key)
+    put(mirror, changed_at(0, phone(b"sip:before@h")), changed_at(2, phone(b"sip:later@h")), key=key)
+    put(mirror, changed_at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
+    put(other, changed_at(1, make_binding_tombstone(gone, NOW, 8)), key=key)
     left = ["sip:before@h", "sip:bob@h", "sip:later@h", "sip:namesake@h"]
     assert contacts(mirror) == left[2 * has_index :]
 
 
 @pytest.mark.parametrize("left", [[], [make_binding_tombstone(phone(b"sip:a@h"), NOW, 7)]])
 def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
-    put(mirror, at(0, phone(b"sip:a@h")))
+    put(mirror, changed_at(0, phone(b"sip:a@h")))
     execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.reconcile_with_database()
-    put(mirror, at(1, phone(b"sip:a@h")))
+    put(mirror, changed_at(1, phone(b"sip:a@h")))
     assert execute(mirror, "SELECT attr FROM location") == ["theirs"]
-    put(mirror, *(at(2, each) for each in left)), put(mirror, at(3, phone(b"sip:a@h")))
+    put(mirror, *(changed_at(2, each) for each in left)), put(mirror, changed_at(3, phone(b"sip:a@h")))
     assert execute(mirror, "SELECT attr FROM location") == [None]
 
 
@@ -613,12 +613,12 @@ def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
 def test_opensips_row_is_newer_than_bindings_from_before_start(
     tokyo, mirror, make_mirror, child, contact, ours, theirs, then
 ):
-    put(mirror, at(theirs, phone(b"sip:a@h")))
+    put(mirror, changed_at(theirs, phone(b"sip:a@h")))
     written = time.strftime("%F %T", time.localtime(NOW + theirs))
     assert execute(mirror, "SELECT last_modified FROM location") == [written]
     execute(mirror, "UPDATE location SET kv_store = NULL")
     commit_bindings(
-        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [at(ours, phone(contact))]
+        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [changed_at(ours, phone(contact))]
     )
     child.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
     (started := make_mirror()).reconcile_with_database()
@@ -629,7 +629,7 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
 
 
 def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, child):
-    put(mirror, at(0, phone(b"sip:a@h")))
+    put(mirror, changed_at(0, phone(b"sip:a@h")))
     mirror.table.commit(AOR, mirror.table.read_with_commit_stamp(AOR)[1], b"damaged", 0, 0)
     assert write(mirror) == ["sip:a@h"]
     by_hand = "contact_id = 0, kv_store = NULL, last_modified = '1900-01-01 00:00:01'"
@@ -649,23 +649,23 @@ def test_returning_node_recognizes_its_rows_by_id_or_version(
     monkeypatch.setattr(
         "workers.storage.mirror.consume_shutdown_marker", lambda *_: record_version_for_time(NOW)
     )
-    mirror, there = make_mirror(), at(-9, phone(b"sip:a@h"))
+    mirror, there = make_mirror(), changed_at(-9, phone(b"sip:a@h"))
     there.version += 1
     put(mirror, there)
     execute(mirror, f"UPDATE location SET {change}")
     mirror.reconcile_with_database()
     assert (write(mirror), mirror.table.count) == (["sip:a@h"], 1)
-    put(mirror, there, at(-8, phone(b"sip:b@h")))  # replicated from another node only now
+    put(mirror, there, changed_at(-8, phone(b"sip:b@h")))  # replicated from another node only now
     assert contacts(mirror) == ["sip:a@h", "sip:b@h"]
 
 
 def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
-    first = [at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
+    first = [changed_at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
     put(mirror, *first)
     execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), rescan(mirror)
     assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
     (other := make_mirror()).reconcile_with_database()
-    theirs, ours = at(-2, phone(b"sip:1@h")), at(-1, phone(b"sip:2@h"))
+    theirs, ours = changed_at(-2, phone(b"sip:1@h")), changed_at(-1, phone(b"sip:2@h"))
     theirs.origin = 8
     put(other, first[0], theirs, first[2])
     commit_bindings(
@@ -685,13 +685,13 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
 def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monkeypatch):
     monkeypatch.setattr(Config, "is_content_replicated", lambda *_: False)
     mirror = make_mirror()
-    put(mirror, at(80_000, phone(b"sip:a@h")))
+    put(mirror, changed_at(80_000, phone(b"sip:a@h")))
     (
         commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
     assert [binding.version for binding in stored(child)] == [record_version_for_time(NOW + 80_000)]
-    put(mirror, at(160_000, phone(b"sip:a@h")))
+    put(mirror, changed_at(160_000, phone(b"sip:a@h")))
     (
         commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
@@ -732,14 +732,14 @@ def test_default_domain_is_first_listen_address(child):
 
 
 def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child):
-    over, table = at(-9, phone(b"sip:over@h")), mirror.table
+    over, table = changed_at(-9, phone(b"sip:over@h")), mirror.table
     over.expires = NOW - 1
     (
         put(mirror, over, key=b"bob"),
         commit_bindings(table, b"bob", table.read_with_commit_stamp(b"bob")[1], []),
     )
-    put(mirror, at(0, phone(b"sip:a@h", 1)), at(0, phone(b"sip:b@h")))
-    moved = at(1, phone(b"sip:moved@h", 1))  # the same flow
+    put(mirror, changed_at(0, phone(b"sip:a@h", 1)), changed_at(0, phone(b"sip:b@h")))
+    moved = changed_at(1, phone(b"sip:moved@h", 1))  # the same flow
     commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [moved, stored(child)[1]])
     assert (mirror.reconcile_with_database(), table.count, len(stored(child))) == (0, 1, 2)
     put(mirror), write(mirror)
@@ -749,17 +749,17 @@ def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child
 
 def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     names = [b"sip:%d@h" % number for number in range(3)]
-    put(mirror, *(at(-n, phone(name)) for n, name in enumerate(names)))
+    put(mirror, *(changed_at(-n, phone(name)) for n, name in enumerate(names)))
     (
         execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"),
         mirror.reconcile_with_database(),
     )
     judge = "BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge {judge}")
-    put(mirror, *(at(n, phone(name)) for n, name in enumerate(names, 1)))
+    put(mirror, *(changed_at(n, phone(name)) for n, name in enumerate(names, 1)))
     assert len(contacts(mirror)) == 3
     piece = WriteBatch()
-    piece.tombstones = [(AOR, at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
+    piece.tombstones = [(AOR, changed_at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
     mirror.on_write_rejected(AOR, piece, SqlStatementRejected("no"))
     assert mirror.rejected_write_hashes == {
         aor_change_hash(AOR, record_version_for_time(NOW + n)) for n in range(1, 6)
@@ -769,14 +769,14 @@ def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
 def test_rows_without_domain_get_default_only_if_use_domain_is_off(make_mirror, child):
     for use_domain, key in ((True, b"bob"), (False, AOR)):
         child.config = with_setting(child.config, "storage", "use_domain", use_domain)
-        put(mirror := make_mirror(), at(0, phone(b"sip:a@h")), key=key)
+        put(mirror := make_mirror(), changed_at(0, phone(b"sip:a@h")), key=key)
         assert not any(execute(mirror, "SELECT domain FROM location"))
         assert (mirror.reconcile_with_database(), mirror.table.count) == (0, 1)
         put(mirror, key=key)
 
 
 def test_binding_whose_row_was_deleted_during_downtime_is_removed(mirror, child):
-    put(mirror, at(-9, phone(b"sip:a@h")))
+    put(mirror, changed_at(-9, phone(b"sip:a@h")))
     write_shutdown_marker([mirror.database], child.config.node.id, [mirror.table])
     execute(mirror, "DELETE FROM location"), mirror.reconcile_with_database()
     assert (write(mirror), stored(child)) == ([], [])
@@ -791,7 +791,7 @@ def test_database_with_incompatible_location_table_is_unavailable(mirror, change
 
 
 def test_row_refreshed_by_peer_survives_local_expiry(mirror):
-    put(mirror, at(0, phone(b"sip:a@h")))
+    put(mirror, changed_at(0, phone(b"sip:a@h")))
     ours, theirs = (f"{record_version_for_time(NOW + second):016x}" for second in (0, 1))
     execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{ours}', '{theirs}')")
     put(mirror)

@@ -73,29 +73,29 @@ class OneDatabase:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self.asked = 0
+        self.query_count = 0
         self.bad = ""
         self.error: type[Exception] = SqlStatementRejected
 
     def fetch_rows(self, statement: Executable) -> Sequence[Any]:
-        self.asked += 1
+        self.query_count += 1
         if self.bad and self.bad in str(statement.compile().params.values()):
             raise self.error("no")
         return self.database.fetch_rows(statement)
 
 
-class Noting(StorageQueryHandler):
+class RecordingHandler(StorageQueryHandler):
     """Query handler that records results by query number instead of sending them."""
 
-    heard: dict[int, tuple[int, list[FieldValues]]]
+    results: dict[int, tuple[int, list[FieldValues]]]
 
     def send_result(self, query: StorageQuery, status: int, rows: list[FieldValues]) -> None:
-        assert query.query_id not in self.heard, "a query got two results"
-        self.heard[query.query_id] = status, rows
+        assert query.query_id not in self.results, "a query got two results"
+        self.results[query.query_id] = status, rows
 
 
 @pytest.fixture
-def answerer(child: ChildProcessContext, tmp_path: Path) -> Noting:
+def answerer(child: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
     file = tmp_path / "users.db"
     create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
@@ -104,20 +104,20 @@ def answerer(child: ChildProcessContext, tmp_path: Path) -> Noting:
             [(f"u{n}", "example.com", f"hash {n}") for n in range(9)]
             + [("u1", "example.net", "another")],
         )
-    noting = Noting(child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log)))  # type: ignore[arg-type]
-    noting.heard = {}
+    noting = RecordingHandler(child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log)))  # type: ignore[arg-type]
+    noting.results = {}
     return noting
 
 
-def crowd(*users: tuple[bytes, bytes | None]) -> list[StorageQuery]:
+def subscriber_queries(*users: tuple[bytes, bytes | None]) -> list[StorageQuery]:
     return [
         StorageQuery(QueryKind.SUBSCRIBER, 0, number, [user, domain])
         for number, (user, domain) in enumerate(users)
     ]
 
 
-def hashes(answerer: Noting, number: int) -> list[bytes | None]:
-    status, rows = answerer.heard[number]
+def hashes(answerer: RecordingHandler, number: int) -> list[bytes | None]:
+    status, rows = answerer.results[number]
     assert status == QueryStatus.ANSWERED
     return sorted((row[3] for row in rows), key=str)
 
@@ -130,12 +130,12 @@ def test_missing_table_is_logged_once(answerer, lines):
         kind = (QueryKind.ADDRESSES, QueryKind.HASHES, QueryKind.DIALPLAN)[number % 3]
         answerer.handle_query(StorageQuery(kind, 0, number, []))
     answered = [QueryStatus.FAILED, QueryStatus.ANSWERED, QueryStatus.ANSWERED]
-    assert [answerer.heard[number][0] for number in range(6)] == 2 * answered
+    assert [answerer.results[number][0] for number in range(6)] == 2 * answered
     (told,) = [line for line in lines if "query refused" in line]
     assert "kind=ADDRESSES" in told
     answerer.database_set.bad = "[]"  # a table that exists but cannot be read
     answerer.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 9, []))
-    assert answerer.heard[9][0] == QueryStatus.FAILED
+    assert answerer.results[9][0] == QueryStatus.FAILED
     for number, bad in enumerate(("alice", "", "alice"), 10):
         answerer.database_set.bad = bad
         answerer.handle_query(StorageQuery(QueryKind.URIS, 0, number, [b"alice", None]))
@@ -155,7 +155,7 @@ def test_missing_table_is_logged_once(answerer, lines):
 )
 def test_domain_is_matched_exactly_without_wildcards(answerer, domain):
     answerer.handle_subscriber_batch(
-        crowd((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com"))
+        subscriber_queries((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com"))
     )
     answerer.handle_query(StorageQuery(QueryKind.SUBSCRIBER, 0, 3, [b"u1", domain]))
     assert [hashes(answerer, number) for number in range(4)] == [[], [], [b"hash 3"], []]
@@ -196,11 +196,11 @@ def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, l
     for number, fields in enumerate(asked + nobody):
         answerer.handle_query(StorageQuery(kind, 0, number, fields))
         rows = [told] if fields in asked else []
-        assert answerer.heard[number] == (QueryStatus.ANSWERED, rows)
+        assert answerer.results[number] == (QueryStatus.ANSWERED, rows)
     answerer.handle_query(StorageQuery(kind, 0, 99, [b"alice"]))
-    assert answerer.heard[99][0] == QueryStatus.FAILED, "the query lacks a field"
+    assert answerer.results[99][0] == QueryStatus.FAILED, "the query lacks a field"
     answerer.handle_query(StorageQuery(kind, 0, 100, []))
-    assert (answerer.heard[100][0] == QueryStatus.ANSWERED) == ([] in asked)
+    assert (answerer.results[100][0] == QueryStatus.ANSWERED) == ([] in asked)
 
 
 def test_dialplan_rules_are_returned_in_insertion_order(answerer):
@@ -210,7 +210,7 @@ def test_dialplan_rules_are_returned_in_insertion_order(answerer):
             f"INSERT INTO dialplan ({columns}) VALUES (2,2,0,''), (1,1,0,'')"
         )
     answerer.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 0, []))
-    assert [row[0] for row in answerer.heard[0][1]] == [b"2", b"1"]
+    assert [row[0] for row in answerer.results[0][1]] == [b"2", b"1"]
 
 
 def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(answerer):
@@ -220,7 +220,7 @@ def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(answerer):
                 f"UPDATE subscriber SET {column} = 'x' WHERE username = 'u3'"
             )
         answerer.handle_query(StorageQuery(QueryKind.HASHES, 0, number, []))
-    told = [answerer.heard[number][1][0] for number in range(3)]
+    told = [answerer.results[number][1][0] for number in range(3)]
     assert told == [[b"False", b"False"], [b"True", b"False"], [b"True", b"True"]]
 
 
@@ -228,14 +228,14 @@ def test_one_query_for_each_domain(answerer):
     here, there = b"example.com", b"example.net"
     users = (b"u1", b"u2", b"u1", b"u9", b"u2", b"u1", b"u3")
     domains = (here, here, there, here, here, None, None)
-    answerer.handle_subscriber_batch(crowd(*zip(users, domains, strict=True)))
+    answerer.handle_subscriber_batch(subscriber_queries(*zip(users, domains, strict=True)))
     assert hashes(answerer, 0) == [b"hash 1"]
     assert hashes(answerer, 1) == hashes(answerer, 4) == [b"hash 2"]
     assert hashes(answerer, 2) == [b"another"]
     assert hashes(answerer, 3) == []
     assert hashes(answerer, 5) == [b"another", b"hash 1"]
     assert hashes(answerer, 6) == [b"hash 3"]
-    assert answerer.database_set.asked == 3  # type: ignore[attr-defined]
+    assert answerer.database_set.query_count == 3  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
@@ -248,9 +248,9 @@ def test_one_query_for_each_domain(answerer):
 )
 def test_bad_username_in_batch_affects_only_that_user(answerer, error, status):
     answerer.database_set.bad, answerer.database_set.error = "mushroom", error
-    answerer.handle_subscriber_batch(crowd((b"u3", b"example.com"), (b"mushroom", b"example.com")))
+    answerer.handle_subscriber_batch(subscriber_queries((b"u3", b"example.com"), (b"mushroom", b"example.com")))
     assert hashes(answerer, 0) == [b"hash 3"]
-    assert answerer.heard[1] == (status, [])
+    assert answerer.results[1] == (status, [])
 
 
 # -- The worker's storage client, including a full query queue ------------------------------------
@@ -263,7 +263,7 @@ def config(tmp_path: Path) -> Config:
     return Config.model_validate({"node": node, "storage": storage})
 
 
-def says(states: str, *tables: int, loaded: bool = False) -> bytes:
+def status_page(states: str, *tables: int, loaded: bool = False) -> bytes:
     databases = [{"state": state} for state in states.split()]
     return orjson.dumps({"databases": databases, "tables": tables, "loaded": loaded})
 
@@ -272,10 +272,10 @@ def says(states: str, *tables: int, loaded: bool = False) -> bytes:
     ("text", "waits"),
     [
         (b"", True),
-        (says("down up"), True),
-        (says("up", LOCATION), False),
-        (says("up", loaded=True), False),
-        (says("down"), False),
+        (status_page("down up"), True),
+        (status_page("up", LOCATION), False),
+        (status_page("up", loaded=True), False),
+        (status_page("down"), False),
     ],
 )
 def test_worker_waits_until_storage_can_answer_queries(child, text, waits, monkeypatch):
@@ -362,29 +362,29 @@ def test_query_is_retried_when_queue_is_full(child, world):
     assert ring.is_empty, "a query that has timed out is not retried"
 
 
-class NotingPending(Pending):
+class RecordingPending(Pending):
     """`Pending` that records every result it is finished with."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.heard: list[object] = []
+        self.results: list[object] = []
 
     def finish(self, result: object) -> None:
-        self.heard.append(result)
+        self.results.append(result)
         super().finish(result)
 
 
 def test_late_result_is_delivered_but_query_eventually_discarded(child, world, monkeypatch):
     client = StorageClient(child, world.worker)
-    late, never = NotingPending(), NotingPending()
+    late, never = RecordingPending(), RecordingPending()
     for pending in (late, never):
         client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], pending)
     world.wait(1.2)
-    assert late.heard == never.heard == [TIMED_OUT]
+    assert late.results == never.results == [TIMED_OUT]
     client.on_result_part(
         encode_result_part(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]]))
     )
-    assert late.heard == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
+    assert late.results == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
     assert list(client.in_flight_queries) == [2]
     world.wait(LATE_QUERY_RESULT_WAIT_S)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
@@ -403,7 +403,7 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
 def test_query_with_longer_timeout_is_answered_later(child, world):
     """This also holds when the query numbers wrap around."""
     client = StorageClient(child, world.worker, first=0xFFFF_FFFE)
-    patient, usual = NotingPending(), NotingPending()
+    patient, usual = RecordingPending(), RecordingPending()
     client.query(
         QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_QUERY_RESULT_WAIT_S
     )
@@ -411,15 +411,15 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
     assert list(client.in_flight_queries) == [0xFFFF_FFFF, 0]
     world.wait(LATE_QUERY_RESULT_WAIT_S + 1)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert (patient.heard, usual.heard) == ([], [TIMED_OUT])
+    assert (patient.results, usual.results) == ([], [TIMED_OUT])
     client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
     )
-    assert patient.heard == [], "more result parts follow"
+    assert patient.results == [], "more result parts follow"
     client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
     )
-    assert patient.heard == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
+    assert patient.results == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
 
 
 def test_no_wait_when_no_database_is_configured(child, world):

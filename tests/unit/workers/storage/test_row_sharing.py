@@ -67,37 +67,37 @@ class Side:
         storage = child.config.storage.model_copy(update={"urls": (self.url, "sqlite://")})
         node = child.config.node.model_copy(update={"id": number})
         child.config = child.config.model_copy(update={"storage": storage, "node": node})
-        self.heard: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
-        self.said: list[Any] = []
+        self.inbox: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
+        self.sent: list[Any] = []
         self.changes: list[Any] = []
-        self.thread = ProvisioningSyncThread(child, tables or TABLES, self.heard, self.said.append)
+        self.thread = ProvisioningSyncThread(child, tables or TABLES, self.inbox, self.sent.append)
         self.thread._sync_state.load_replication_state(wall_ms())
 
-    def turn(self, other: Side) -> None:
+    def step(self, other: Side) -> None:
         """Process one message (or garbage) and deliver the resulting messages to `other`."""
-        if self.heard.empty():
-            self.heard.put((other.number, b"?"))
+        if self.inbox.empty():
+            self.inbox.put((other.number, b"?"))
         self.thread._run_iteration()
-        for each in self.said:
+        for each in self.sent:
             if isinstance(each, dict):
                 self.changes.append(each)
             else:
                 is_root = isinstance(decode(each[1])[2], int)
                 assert each[0] == (BROADCAST_NODE_ID if is_root else other.number)
-                other.heard.put((self.number, each[1]))
-        self.said.clear()
+                other.inbox.put((self.number, each[1]))
+        self.sent.clear()
 
 
-def talk(one: Side, other: Side) -> None:
+def exchange(one: Side, other: Side) -> None:
     for _ in range(6):
-        one.turn(other), other.turn(one)
+        one.step(other), other.step(one)
 
 
 def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')")
-    talk(one, other)
+    exchange(one, other)
     for side in (one, other):
         side.changes[0]["domain"].sort()
         assert side.changes == [
@@ -125,9 +125,9 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
     monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: 100.0))
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
-    told, put = [], one.heard.put
-    one.heard = SimpleNamespace(empty=one.heard.empty, put=lambda m: (told.append(m[1]), put(m)))
-    talk(one, other)
+    told, put = [], one.inbox.put
+    one.inbox = SimpleNamespace(empty=one.inbox.empty, put=lambda m: (told.append(m[1]), put(m)))
+    exchange(one, other)
     assert (
         encode_root_hash_announcement(
             one.thread._table_names_hash, one.thread._sync_state.record_index.root_hash
@@ -139,11 +139,11 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
 def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
-    talk(one, other)
+    exchange(one, other)
     with closing(sqlite3.connect(tmp_path / "1.db")) as database, database:
         database.execute("DELETE FROM subscriber")
     one = Side(child, tmp_path, 1)
-    talk(one, other)
+    exchange(one, other)
     assert not in_database(other, "SELECT * FROM subscriber")
     found = []
     for days in (0, 80, 100):
@@ -157,17 +157,17 @@ def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
 def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tmp_path, lines):
     one, stranger = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
     add_user(stranger.url, "alice", "example.com", "example.com", "secret")
-    talk(one, stranger)
+    exchange(one, stranger)
     stranger.thread._next_data_hash_broadcast_at = 0.0
-    talk(one, stranger)
+    exchange(one, stranger)
     assert one.changes == []
     assert sum("node replicates different tables" in line for line in lines) == 2, (
         "each node logs it once"
     )
     same = Side(child, tmp_path, 2)
-    talk(one, same)
+    exchange(one, same)
     assert one.changes == [{"subscriber": [["alice", "example.com"]]}]
-    talk(one, Side(child, tmp_path, 2, "subscriber"))
+    exchange(one, Side(child, tmp_path, 2, "subscriber"))
     assert sum("node replicates different tables node=2" in line for line in lines) == 2
 
 
@@ -198,20 +198,20 @@ def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypa
         (168.0, third, False, [0]),  # but its checksum has changed
     ):
         clock.monotonic = lambda second=second: second
-        side.heard.put((2, heard)), side.thread._run_iteration()
-        told = [(node, decode(message)[2]) for node, message in side.said]
+        side.inbox.put((2, heard)), side.thread._run_iteration()
+        told = [(node, decode(message)[2]) for node, message in side.sent]
         assert [said[0] for node, said in told if node == 2] == asks, second
         assert len(told) - len(asks) == tells, second
         for message in (other, last, third, last):  # each peer has its own state
             side.thread._on_message(3, message)
-        side.said.clear()
+        side.sent.clear()
     # tables are scanned once a second
     for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{second}')")
         clock.monotonic = lambda second=second: second
-        side.heard.put((2, b"?")), side.thread._run_iteration()
-        assert len(side.said) == said
-        side.said.clear()
+        side.inbox.put((2, b"?")), side.thread._run_iteration()
+        assert len(side.sent) == said
+        side.sent.clear()
 
 
 def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, monkeypatch):
@@ -296,12 +296,12 @@ def in_database(side: Side, statement: str) -> list[tuple[Any, ...]]:
 def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     in_database(other, "INSERT INTO domain (id, domain) VALUES (7, 'a.example')")
-    talk(one, other)
+    exchange(one, other)
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
         in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
         side.thread._sync_state.scan_for_changes(now)  # the later change wins despite a slow clock
         side.thread._next_data_hash_broadcast_at = 0.0
-        talk(one, other)
+        exchange(one, other)
         for each, number in ((one, 1), (other, 7)):
             found = in_database(each, "SELECT id, domain, attrs FROM domain")
             assert found == [(number, "a.example", attrs)]
@@ -318,10 +318,10 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     rows = "('a.example', ''), ('bad', ''), ('long', printf('%.*c', 131072, 'x')), ('bad too', '')"
     rows += ", ('z.example', ''), ('long too', printf('%.*c', 131072, 'x'))"
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
-    talk(one, other)
+    exchange(one, other)
     other.thread._sync_backoff_by_peer.clear()  # as if a minute had passed
     one.thread._next_data_hash_broadcast_at = 0.0
-    talk(one, other)
+    exchange(one, other)
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
     assert found == [("a.example",), ("z.example",)]
     told = [line.partition(": row not replicated table=")[2][:7] for line in lines]
@@ -329,11 +329,11 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     assert sum("too large to replicate" in line for line in lines) == 2
     (taken,) = (change["domain"] for change in other.changes if "domain" in change)
     assert sorted(taken) == [["a.example"], ["z.example"]]
-    in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
-    assert pass_on(one, other) == {"domain": [["a.example"]]}, (
+    in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), scan(one)
+    assert pull(one, other) == {"domain": [["a.example"]]}, (
         "only one of the two deletions is replicated"
     )
-    in_database(one, "DROP TABLE domain"), look(one)
+    in_database(one, "DROP TABLE domain"), scan(one)
     assert one.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT).records == []
 
 
@@ -350,7 +350,7 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
     in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
-    talk(one, other)
+    exchange(one, other)
     assert in_database(other, "SELECT COUNT(*) FROM domain") == [(81,)]
     for side in (one, other):
         assert sum(len(change["domain"]) for change in side.changes) == 81
@@ -360,11 +360,11 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
             == side.thread._sync_state.record_index.tables
         )
     in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
-    assert look(one) == {"domain": [["80.example"], ["9.example"]]}
+    assert scan(one) == {"domain": [["80.example"], ["9.example"]]}
     # as if each bucket had more records than are read at once
     monkeypatch.setattr(provisioning_state, "SYNC_BUCKET_COUNT", 1)
     monkeypatch.setattr(provisioning_state, "RECORDS_PER_QUERY", 2)
-    assert len(pass_on(one, other)["domain"]) == 2
+    assert len(pull(one, other)["domain"]) == 2
 
 
 @pytest.fixture
@@ -479,11 +479,11 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     assert (_read_database_write_marker(connection, ["domain"]) == rows) is not is_new
 
 
-def away(*_: object) -> None:
+def raise_unavailable(*_: object) -> None:
     raise DatabaseUnavailable
 
 
-def pass_on(one: Side, other: Side) -> dict[str, Any]:
+def pull(one: Side, other: Side) -> dict[str, Any]:
     """Pull once from `one` into `other` without scanning; return the keys changed on `other`."""
     rows = other.thread._sync_state
     found = rows.apply_sync_response(
@@ -492,7 +492,7 @@ def pass_on(one: Side, other: Side) -> dict[str, Any]:
     return {table: sorted(keys) for table, keys in found.items()}
 
 
-def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
+def scan(side: Side, now_ms: int = 0) -> dict[str, Any]:
     found = side.thread._sync_state.scan_for_changes(now_ms or wall_ms())
     return {table: sorted(keys) for table, keys in found.items()}
 
@@ -511,7 +511,7 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path):
     one, other = (Side(child, tmp_path, number) for number in (1, 2))
     first = "INSERT INTO domain (id, domain, attrs) VALUES (1, 'a', 'old')"
-    in_database(one, first), look(one), look(other), pass_on(one, other), look(other)
+    in_database(one, first), scan(one), scan(other), pull(one, other), scan(other)
     for change, undoing, keys in (
         ("UPDATE domain SET attrs = 'new'", "UPDATE domain SET attrs = 'old'", "a"),
         (
@@ -521,9 +521,9 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path)
         ),
         ("DELETE FROM domain", first, "a"),
     ):
-        assert look(other) == look(one) == {}
-        in_database(one, change), look(one), pass_on(one, other), in_database(other, undoing)
-        assert look(other) == pass_on(other, one) == {"domain": [[key] for key in keys]}
+        assert scan(other) == scan(one) == {}
+        in_database(one, change), scan(one), pull(one, other), in_database(other, undoing)
+        assert scan(other) == pull(other, one) == {"domain": [[key] for key in keys]}
         assert in_database(one, "SELECT domain, attrs FROM domain") == [("a", "old")]
 
 
@@ -541,9 +541,9 @@ def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, mon
         return found
 
     monkeypatch.setattr(provisioning_state, "_read_database_write_marker", come_between)
-    assert look(side) == {"domain": [["a"]]}
+    assert scan(side) == {"domain": [["a"]]}
     in_database(side, "DELETE FROM domain")
-    assert look(side) == {"domain": [["a"]]}
+    assert scan(side) == {"domain": [["a"]]}
 
 
 @pytest.mark.parametrize(("records", "letters"), [(100, 0), (20, 300)])
@@ -555,7 +555,7 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
     if letters:
         values = ", ".join(f"('{name}', '{'ü' * letters}')" for (name,) in keys)
         in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {values}")
-    look(side)
+    scan(side)
     if not letters:
         rows._record_local_changes(
             "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
@@ -582,7 +582,7 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     rows = f"('{long}', printf('%.*c', 131072, 'x')), ('{short}', '')"
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
     in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
-    add_user(side.url, "alice", "example.com", "example.com", "secret"), look(side)
+    add_user(side.url, "alice", "example.com", "example.com", "secret"), scan(side)
     answers = [side.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT)]
     while answers[-1].next_bucket_index:
         answers.append(
@@ -597,15 +597,15 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
 def test_change_between_numbers_with_equal_python_hash_is_detected(child, tmp_path):
     side = Side(child, tmp_path, 1, "dr_rules")
     in_database(side, "INSERT INTO dr_rules (groupid, prefix, priority) VALUES ('0', '49', -1)")
-    look(side), in_database(side, "UPDATE dr_rules SET priority = -2")
-    assert look(side) == {"dr_rules": [["49", "0"]]}
+    scan(side), in_database(side, "UPDATE dr_rules SET priority = -2")
+    assert scan(side) == {"dr_rules": [["49", "0"]]}
 
 
 def test_rows_that_share_a_key_can_be_added_changed_and_removed(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "dr_rules") for number in (1, 2))
     new = "INSERT INTO dr_rules (ruleid, groupid, prefix, priority)"
     query = "SELECT groupid, priority, gwlist FROM dr_rules ORDER BY 1, 2"
-    look(other)
+    scan(other)
     for statement in (
         f"{new} VALUES (1, '0', '49', 1), (2, '1', '49', 1)",
         f"{new} SELECT ruleid + 5000, groupid, prefix, 2 FROM dr_rules",  # in another page
@@ -614,9 +614,9 @@ def test_rows_that_share_a_key_can_be_added_changed_and_removed(child, tmp_path)
         "DELETE FROM dr_rules WHERE priority > 1",
     ):
         in_database(one, statement)
-        assert look(one) == {"dr_rules": [["49", "0"], ["49", "1"]]}
-        pass_on(one, other)
-        assert (in_database(other, query), look(other)) == (in_database(one, query), {})
+        assert scan(one) == {"dr_rules": [["49", "0"], ["49", "1"]]}
+        pull(one, other)
+        assert (in_database(other, query), scan(other)) == (in_database(one, query), {})
 
 
 @pytest.mark.parametrize(
@@ -633,11 +633,11 @@ def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypat
     one, other = (Side(child, tmp_path, number, "own") for number in (1, 2))
     name = "name TEXT DEFAULT (hex(randomblob(9)))"
     made = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
-    in_database(one, made), in_database(other, made.lower()), look(other)
+    in_database(one, made), in_database(other, made.lower()), scan(other)
     rows = ", ".join(f"(7, '{each}', 'sip:{each}', CAST(x'fc' AS TEXT))" for each in "cba")
-    in_database(one, f"INSERT INTO own VALUES {rows}"), look(one), pass_on(one, other)
+    in_database(one, f"INSERT INTO own VALUES {rows}"), scan(one), pull(one, other)
     in_database(one, "UPDATE own SET note = 'new' WHERE name = 'b'")
-    assert look(one) == pass_on(one, other) == {"own": [second]}
+    assert scan(one) == pull(one, other) == {"own": [second]}
     found = in_database(other, "SELECT binding_URI, note FROM own ORDER BY 1")
     assert found == [("sip:a", "\ufffd"), ("sip:b", "new"), ("sip:c", "\ufffd")]
 
@@ -649,7 +649,7 @@ def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines
         in_database(side, "DROP TABLE dr_groups")
         if columns:
             in_database(side, f"CREATE TABLE dr_groups ({columns})")
-        look(side), told.append(sum("row not replicated table=dr_groups" in line for line in lines))
+        scan(side), told.append(sum("row not replicated table=dr_groups" in line for line in lines))
     assert told == [1, 1, 1, 2, 2, 3]
 
 
@@ -658,12 +658,12 @@ def test_delete_update_and_insert_apply_together_without_version_table(child, tm
     (
         in_database(other, "DROP TABLE sipherd_provisioned"),
         other.thread._sync_state.load_replication_state(0),
-        look(other),
+        scan(other),
     )
     for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
         in_database(one, "DELETE FROM domain")
         in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
-        look(one), pass_on(one, other)
+        scan(one), pull(one, other)
     found = in_database(other, "SELECT domain, attrs FROM domain ORDER BY 1")
     assert found == [("b", "2"), ("c", "2")]
 
@@ -677,9 +677,9 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
 
     def agreed(now_ms: int) -> str:
         for side in sides:
-            look(side, now_ms)
-        pass_on(*sides), pass_on(*sides[::-1])
-        assert [look(side) for side in sides] == [{}, {}]
+            scan(side, now_ms)
+        pull(*sides), pull(*sides[::-1])
+        assert [scan(side) for side in sides] == [{}, {}]
         assert len({side.thread._sync_state.record_index.root_hash for side in sides}) == 1
         one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
         assert one == other
@@ -688,7 +688,7 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
     write(sides[0], "one"), write(sides[1], "two")
     assert agreed(1_000) == "one", "initially, the node with the lowest ID wins"
     third = Side(child, tmp_path, 3, "domain")
-    assert (look(third), pass_on(sides[1], third)) == ({}, {"domain": [["a"]]})
+    assert (scan(third), pull(sides[1], third)) == ({}, {"domain": [["a"]]})
     assert (
         third.thread._sync_state.record_index.root_hash
         == sides[0].thread._sync_state.record_index.root_hash
@@ -709,10 +709,10 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
 
 def test_unscanned_local_change_is_neither_sent_nor_overwritten(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
-    in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')"), look(one), look(other)
+    in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')"), scan(one), scan(other)
     in_database(one, "UPDATE domain SET attrs = 'unseen' WHERE domain = 'a'")
     in_database(other, "INSERT INTO domain (domain, attrs) VALUES ('b', 'unseen')")
-    assert pass_on(one, other) == {}
+    assert pull(one, other) == {}
     assert in_database(other, "SELECT domain, attrs FROM domain") == [("b", "unseen")]
 
 
@@ -722,62 +722,62 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
     for name in "ab":  # a new connection restarts the change counter
         (
             rows.read_only_database.drop_connection(),
-            look(side),
+            scan(side),
             rows.read_only_database.drop_connection(),
         )
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
         with monkeypatch.context() as patched, pytest.raises(DatabaseUnavailable):
-            patched.setattr(rows.writable_database, "run_in_transaction", away), look(side)
-        assert look(side) == {"domain": [[name]]}
+            patched.setattr(rows.writable_database, "run_in_transaction", raise_unavailable), scan(side)
+        assert scan(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
-        patched.setattr(ProvisionedTable, "_checksum_row_range", away)
-        assert look(side) == {}, "unchanged pages are not checksummed"
-        patched.setattr(ProvisionedTable, "scan_for_changed_records", away)
-        assert look(side) == {}, "no scan without a write"
+        patched.setattr(ProvisionedTable, "_checksum_row_range", raise_unavailable)
+        assert scan(side) == {}, "unchanged pages are not checksummed"
+        patched.setattr(ProvisionedTable, "scan_for_changed_records", raise_unavailable)
+        assert scan(side) == {}, "no scan without a write"
 
 
 def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch):
     side = Side(child, tmp_path, 1, "domain")
     rows = side.thread._sync_state
-    in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), look(side)
+    in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), scan(side)
     root = rows.record_index.root_hash
     in_database(side, "UPDATE domain SET attrs = 'new'")
     with monkeypatch.context() as patched:
         patched.setattr(
             provisioning_state,
             "split_into_write_chunks",
-            lambda some: chain([some], map(away, [0])),
+            lambda some: chain([some], map(raise_unavailable, [0])),
         )
         with pytest.raises(DatabaseUnavailable):
-            look(side)
-    in_database(side, "UPDATE domain SET attrs = 'old'"), look(side)
+            scan(side)
+    in_database(side, "UPDATE domain SET attrs = 'old'"), scan(side)
     assert rows.record_index.root_hash == root
 
 
 def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
     in_database(one, "INSERT INTO domain (domain) VALUES ('changed'), ('removed')")
-    look(one), look(other), pass_on(one, other), in_database(one, f"VACUUM INTO '{tmp_path}/copy'")
+    scan(one), scan(other), pull(one, other), in_database(one, f"VACUUM INTO '{tmp_path}/copy'")
     in_database(one, "INSERT INTO domain (domain) VALUES ('added')")
     in_database(one, "UPDATE domain SET attrs = 'new'")
-    in_database(one, "DELETE FROM domain WHERE domain = 'removed'"), look(one), pass_on(one, other)
+    in_database(one, "DELETE FROM domain WHERE domain = 'removed'"), scan(one), pull(one, other)
     copied, restored = (sqlite3.connect(tmp_path / name) for name in ("copy", "1.db"))
     copied.backup(restored), copied.close(), restored.close()
-    assert look(one) == {"domain": [[], ["changed"], ["removed"]]}, "the key of one row is lost"
-    assert (pass_on(one, other), len(pass_on(other, one)["domain"])) == ({}, 3)
+    assert scan(one) == {"domain": [[], ["changed"], ["removed"]]}, "the key of one row is lost"
+    assert (pull(one, other), len(pull(other, one)["domain"])) == ({}, 3)
     query = "SELECT domain, attrs FROM domain ORDER BY 1"
-    assert (look(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])
+    assert (scan(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])
 
 
 def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatch):
     one, other = (Side(child, tmp_path, number) for number in (1, 2))
-    add_user(one.url, "alice", "example.com", "example.com", "secret"), look(other)
+    add_user(one.url, "alice", "example.com", "example.com", "secret"), scan(other)
     in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
-    for side, step in ((one, lambda: look(one)), (other, lambda: pass_on(one, other))):
+    for side, step in ((one, lambda: scan(one)), (other, lambda: pull(one, other))):
         writing = side.thread._sync_state.writable_database
 
         def once(work: Any, writing: Any = writing) -> Any:
-            writing.run_in_transaction = away
+            writing.run_in_transaction = raise_unavailable
             return type(writing).run_in_transaction(writing, work)
 
         writing.run_in_transaction = once

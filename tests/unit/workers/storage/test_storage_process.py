@@ -95,7 +95,7 @@ from workers.storage.setup import create_tables
 from workers.storage.shutdown_marker import consume_shutdown_marker, write_shutdown_marker
 from workers.tables.users import DOMAIN_TABLE_LIST_ID
 
-BACK, THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-through"
+WRITE_BACK, WRITE_THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-through"
 
 
 class Storage:
@@ -121,7 +121,7 @@ class Storage:
         now = int(time.time())
         self.editor.add_binding(f"{user}@example.com".encode(), phone(b"sip:a@h"), now, now * 1_000)
 
-    def turn(self, seconds: float = 0.0) -> None:
+    def advance(self, seconds: float = 0.0) -> None:
         """Advance time and run the process until it is idle."""
         self.now += seconds
         while self.process.tick(self.now):
@@ -129,7 +129,7 @@ class Storage:
 
     def play(self, seconds: float = 0.0) -> list[set[str]]:
         """Advance time and return the registered usernames in each database."""
-        self.turn(seconds)
+        self.advance(seconds)
         return [self.users(database=number) for number in (0, 1)]
 
     def call(self, number: int = 1) -> DialogTracker:
@@ -152,7 +152,7 @@ class Storage:
         statement = f"INSERT INTO dialog ({', '.join(row)}) VALUES ({marks})"
         self.execute(statement, *row.values(), database=database)
 
-    def refuse(self, text: str, column: str = "username", database: int = 0) -> None:
+    def reject_rows(self, text: str, column: str = "username", database: int = 0) -> None:
         """Make a database reject new location rows whose `column` equals `text`."""
         judge = f"WHEN NEW.{column} = '{text}' BEGIN SELECT RAISE(ABORT, 'no'); END"
         statement = f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {judge}"
@@ -180,16 +180,16 @@ class Storage:
             return set()
         return {row[0] for row in self.execute(f"SELECT {column} FROM {table}", database=database)}
 
-    def ask(self, kind: QueryKind, *fields: int | bytes) -> list[FieldValues]:
+    def query(self, kind: QueryKind, *fields: int | bytes) -> list[FieldValues]:
         """Send a query to the storage process and return the result rows, if any."""
-        return [row for part in self.parts(kind, *fields) for row in part.rows]
+        return [row for part in self.query_parts(kind, *fields) for row in part.rows]
 
-    def parts(self, kind: QueryKind, *fields: int | bytes) -> list[QueryResultPart]:
+    def query_parts(self, kind: QueryKind, *fields: int | bytes) -> list[QueryResultPart]:
         """Send a query to the storage process and return the result parts with their status."""
         told = [field if isinstance(field, bytes) else b"%d" % field for field in fields]
         query = encode_storage_query(StorageQuery(kind, 0, 0, [*told]))
         assert self.child.tables.storage_queries.push(0, b"", 0, query)
-        self.turn()
+        self.advance()
         came = [data for *_, data in self.child.tables.inbox(0).pop_batch(9)]
         return [
             decode_result_part(data[1:])
@@ -225,7 +225,7 @@ def config(tmp_path: Path, settings: dict[str, Any], empty: bytes) -> Config:
     dialog = {"enabled": True, "capacity": 100, "db_update_period": 30, "profiles": ("caller",)}
     if calls := settings.get("calls"):
         dialog["db_mode"] = calls
-    storage = {"urls": urls, "mode": THROUGH, **settings}
+    storage = {"urls": urls, "mode": WRITE_THROUGH, **settings}
     storage.pop("calls", None)
     auth = {"enabled": storage.pop("auth", False)}
     registrar = {"match_call_id": storage.pop("match_call_id", False)}
@@ -280,8 +280,8 @@ def store(storage: Storage, monkeypatch) -> MemoryStore:
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage, store):
     tables, stores = storage.child.tables, storage.process.database_set
-    storage.register("a"), storage.call(), storage.turn(1)
-    storage.call(2), storage.turn(1)
+    storage.register("a"), storage.call(), storage.advance(1)
+    storage.call(2), storage.advance(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
     stores.mirrored_tables[1].database_rescan_iterator = iter([True])
     assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
@@ -301,7 +301,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     if has_phones:
         storage.process.database_set.databases[0].breaker.record_failure(time.monotonic() + 1_000)
     storage.register("a"), storage.call(1)
-    storage.turn(1)
+    storage.advance(1)
     assert (
         child.tables.changes.processed_position(STORAGE_CHANGE_READER)
         == child.tables.changes.head_position
@@ -315,7 +315,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     assert storage.status["loaded"], "workers do not wait any longer to start"
     shown = [(each["in_use"], each["pending"]) for each in storage.status["databases"]]
     assert shown == [(has_phones, 0), (not has_phones, 0)]
-    storage.put(opensips_row(2, 5060), database=1), storage.ask(QueryKind.SYNC_DIALOGS)
+    storage.put(opensips_row(2, 5060), database=1), storage.query(QueryKind.SYNC_DIALOGS)
     assert child.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
     assert storage.process.idle_sleep_s == 0.1, (
@@ -328,7 +328,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     )
 
 
-@pytest.mark.parametrize("settings", [{"mode": BACK, "interval_seconds": 4}])
+@pytest.mark.parametrize("settings", [{"mode": WRITE_BACK, "interval_seconds": 4}])
 def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     storage.play()
     storage.register("alice")
@@ -341,7 +341,7 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     flushes = storage.status["flushes"]
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("carol"), storage.register("dave")
-    storage.ask(QueryKind.FLUSH)
+    storage.query(QueryKind.FLUSH)
     assert storage.play()[0] == {"alice", "bob", "carol", "dave"}
     assert storage.status["flushes"] == flushes + 1
     assert not storage.child.tables.inbox(1).pop_batch(9), "no worker waits for it"
@@ -369,14 +369,14 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     )
     has_all = forgotten_before >= record_version_for_time(began - UNCOMMITTED_CHANGE_MARGIN_S)
     assert has_all == bool(second), "an inactive database may still have the removed rows"
-    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
     storage.play(1)
     storage.register("b")
     assert storage.play(1) == [{"a"}, {"a", "b"}]
     assert in_use() == [False, True]
     assert [each["allowed"] for each in storage.status["databases"]] == [False, True]
     assert storage.status["policy"] == settings["policy"]
-    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
     storage.play(1)
     storage.register("c")
     assert storage.play(1) == [{"a", "b", "c"}, {"a", "b", "c"} if second else {"a", "b"}]
@@ -397,19 +397,19 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
 @pytest.mark.parametrize("is_second_start", [False, True])
 def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start):
     """The database may have been restored from an old backup."""
-    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
     storage.register("a"), storage.call()
     assert storage.play(1)[0] == {"a"}
     if is_second_start:  # after a clean restart, rows missing at first count as removed
         storage.child.tables.process_table.release_row(3)  # the last worker
         storage.process.shut_down()
         storage.end(), storage.begin()
-        storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+        storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
         storage.play(1)
-    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
     storage.play(1)
     storage.execute("DELETE FROM location"), storage.execute("DELETE FROM dialog")
-    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
     storage.play(1)
     assert storage.play(1)[0] == {"a"}
     assert storage.users("dialog", "callid") == {"call-1"}
@@ -420,7 +420,7 @@ def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_restored_stale_rows_are_replaced_by_newer_state(storage):
-    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
     tracker = storage.call()
     storage.register("a"), storage.play(1)
     for table in ("location", "dialog"):
@@ -431,12 +431,12 @@ def test_restored_stale_rows_are_replaced_by_newer_state(storage):
         storage.play(1),
     )
     latest = storage.users(column="kv_store")
-    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
     for table in ("location", "dialog"):
         storage.execute(f"DELETE FROM {table}")
         storage.execute(f"INSERT INTO {table} SELECT * FROM old_{table}")
     assert storage.users(column="kv_store") != latest
-    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
     storage.play(1), storage.play(1)
     assert (storage.users(column="kv_store"), storage.users("dialog", "callid")) == (latest, set())
 
@@ -445,10 +445,10 @@ def test_up_to_date_database_gets_no_writes_on_return(storage):
     def written() -> int:
         return storage.child.tables.process_table.counter_total(ids.STORAGE_ROWS_WRITTEN)
 
-    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
     storage.register("a"), storage.play(1)
     for allowed in (0, 1):
-        storage.ask(QueryKind.SET_DATABASE, 0, allowed, allowed)
+        storage.query(QueryKind.SET_DATABASE, 0, allowed, allowed)
         storage.play(1), storage.play(1)
     assert (storage.status["databases"][0]["in_use"], written()) == (True, 1)
 
@@ -464,27 +464,27 @@ def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
         StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"])
     )
     assert shown("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
-    storage.turn()
+    storage.advance()
     assert shown("in_use") == [[False, True]]
-    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
-    storage.register("a"), storage.call(), storage.ask(QueryKind.FLUSH)
+    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.register("a"), storage.call(), storage.query(QueryKind.FLUSH)
     assert shown("pending", "current") == [[2, 2], [False, False]]
     assert (storage.status["pending"], storage.status["written"]) == (2, False)
     # each database has lost some rows meanwhile
     for number, table in enumerate(("location", "dialog")):
         (
-            storage.ask(QueryKind.SET_DATABASE, number, 1, 1),
-            storage.ask(QueryKind.SET_DATABASE, number, 0, 0),
+            storage.query(QueryKind.SET_DATABASE, number, 1, 1),
+            storage.query(QueryKind.SET_DATABASE, number, 0, 0),
         )
         storage.execute(f"DELETE FROM {table}", database=number)
-    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1), storage.ask(QueryKind.SET_DATABASE, 1, 1, 1)
+    storage.query(QueryKind.SET_DATABASE, 0, 1, 1), storage.query(QueryKind.SET_DATABASE, 1, 1, 1)
     assert (storage.play(1), storage.users("dialog", "callid", 1)) == ([{"a"}, {"a"}], {"call-1"})
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_nothing_stays_pending_for_former_failover_database(storage):
-    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0), storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
-    storage.register("a"), storage.call(), storage.turn(1)
+    storage.query(QueryKind.SET_DATABASE, 0, 0, 0), storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.register("a"), storage.call(), storage.advance(1)
     assert (storage.status["pending"], storage.users("dialog", "callid", 1)) == (0, set())
 
 
@@ -496,14 +496,14 @@ def test_databases_lost_while_idle_are_shown_as_down(storage, records):
     for each in storage.process.database_set.mirrored_tables:
         each.start_rescan()
     storage.process.database_set.continue_rescan()
-    end_call(records, 1), storage.turn(11), storage.turn(1)
+    end_call(records, 1), storage.advance(11), storage.advance(1)
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
 
 
 def test_start_without_usable_database_reports_not_loaded(storage):
     for url in storage.child.config.storage.urls:
         Path(url.removeprefix("sqlite:///")).write_bytes(b"no database" * 99)
-    storage.turn()
+    storage.advance()
     assert (storage.status["loaded"], storage.status["away"]) == (False, True)
     with pytest.raises(DatabaseUnavailable, match="file is not a database"):
         storage.process.database_set.fetch_rows(text("SELECT 1"))
@@ -518,7 +518,7 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
     for _ in range(70_000):  # more than the ring holds
         ring.append_change(99, b"x")
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
-    storage.register("c"), storage.turn()
+    storage.register("c"), storage.advance()
     assert storage.process.database_set.pending_write_count == 0, (
         "no writes are pending for an inactive database"
     )
@@ -581,7 +581,7 @@ def test_query_thread_connects_with_database_password(storage, monkeypatch):
 def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
     began = time.monotonic()
-    storage.ask(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
+    storage.query(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert (
         began + 3
         <= storage.process.policy_sql_pool.batch_queue.get()[0].deadline
@@ -600,7 +600,7 @@ def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_seco
     for user in "ab":
         storage.register(user)
         assert user in storage.play(1)[0]
-    storage.ask(QueryKind.FLUSH)
+    storage.query(QueryKind.FLUSH)
     assert not storage.status["written"]
     assert sum("dialogs not written" in line for line in lines) == 1
     if is_second_start:  # the restarted process must not treat the calls as ended
@@ -619,7 +619,7 @@ def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeyp
     storage.call(), storage.play(1)
     storage.execute("ALTER TABLE gone RENAME TO dialog")
     for kind, calls in ((QueryKind.FLUSH, set()), (QueryKind.RESTORE_DIALOGS, {"call-1"})):
-        storage.play(1), storage.ask(kind)
+        storage.play(1), storage.query(kind)
         assert (storage.users("dialog", "callid"), storage.status["written"]) == (
             calls,
             bool(calls),
@@ -651,7 +651,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     assert storage.play()[0] == {*names}
     storage.execute("DELETE FROM location WHERE username = 'e'")
     phones = storage.process.database_set.mirrored_tables[0]
-    phones.start_rescan(), storage.turn()
+    phones.start_rescan(), storage.advance()
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
     user_cache, keys = get_subscriber_cache(child, child.tables.access_tables), []
@@ -660,7 +660,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
         query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
         child.tables.storage_queries.push(0, b"", 0, encode_storage_query(query))
-    storage.turn()
+    storage.advance()
     came = [
         data
         for *_, data in child.tables.inbox(0).pop_batch(99)
@@ -671,7 +671,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         child.tables.process_table.counter_total(ids.STORAGE_QUESTIONS),
         user_cache.table.count,
     ) == (6, 0)
-    storage.ask(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
+    storage.query(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
     assert {user_cache.get_result(key).state for key in keys} == {RESULT_FOUND}
 
 
@@ -679,7 +679,7 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
     storage.process.query_handler.result_sender.pending_messages.append(
         (inf, 0, InternalMessage.STORAGE_RESULT, b"late")
     )
-    storage.turn()
+    storage.advance()
     assert storage.child.tables.inbox(0).pop_batch(9)[0][-1][1:] == b"late"
 
 
@@ -696,7 +696,7 @@ def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(sto
     storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.QUERY, 0, 0, select_one))
     assert os.eventfd_read(bell) == 1
     inbox.clear()
-    assert storage.ask(QueryKind.FLUSH) == [[b"one"], [b"1"]]
+    assert storage.query(QueryKind.FLUSH) == [[b"one"], [b"1"]]
     os.close(bell)
 
 
@@ -717,7 +717,7 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
 
 
 def test_row_replication_messages_pass_to_and_from_clusterer(storage):
-    storage.ask(QueryKind.ROWS, b"theirs")
+    storage.query(QueryKind.ROWS, b"theirs")
     assert storage.process.provisioning_replicator._peer_message_queue.get_nowait() == (
         0,
         b"theirs",
@@ -725,7 +725,7 @@ def test_row_replication_messages_pass_to_and_from_clusterer(storage):
     told = []
     storage.child.clusterer_mailbox = SimpleNamespace(put=lambda data: told.append(data) or True)
     storage.process.provisioning_replicator._thread_output_queue.put((2, b"rows"))
-    storage.turn()
+    storage.advance()
     assert told == [bytes([InternalMessage.PROVISIONED_ROWS]) + b"\2\0rows"]
 
 
@@ -753,14 +753,14 @@ def test_storage_statistics_are_counted(storage):
     storage.play()
     assert counted() == {"comparisons": 1}
     storage.register("a"), storage.register("b"), storage.register("d"), storage.register("e")
-    storage.ask(QueryKind.FLUSH)
+    storage.query(QueryKind.FLUSH)
     for aor in (b"a@example.com", b"d@example.com"):
         storage.editor.remove_aor(aor, int(time.time()) * 1_000)
     storage.play()
     storage.register("b"), storage.register("e"), storage.play()  # refreshes
     written = {"comparisons": 1, "questions": 1, "rows_written": 6, "rows_deleted": 2}
     assert counted() == written | {"transactions": 3}
-    storage.refuse("c")
+    storage.reject_rows("c")
     storage.register("c")
     storage.play()
     assert counted() == written | {"transactions": 3, "failures": 2, "rows_refused": 1}
@@ -840,7 +840,7 @@ def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], Q
         while not any(data[0] == InternalMessage.STORAGE_RESULT for data in came):
             time.sleep(0.001)
             came += [data for *_, data in inbox.pop_batch(99)]
-        storage.turn()
+        storage.advance()
         (part,) = (
             decode_result_part(data[1:])
             for data in came
@@ -877,7 +877,7 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
     """The query may come hours later, and a call depends on it."""
     monkeypatch.setattr("workers.storage.circuit_breaker.INITIAL_BACKOFF_S", 0.0)
     monkeypatch.setattr(process, "DATABASE_RETRY_INTERVAL_S", 0.01)
-    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
     file, away = Path(storage.process.database_set.databases[0].url.database), []
     went_away = Database.on_failure
     monkeypatch.setattr(Database, "on_failure", lambda *at: away.append(at[0]) or went_away(*at))
@@ -893,7 +893,7 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
     file.mkdir()
     assert answers() == {QueryStatus.UNAVAILABLE}
     file.rmdir(), path.rename(file)
-    wait_for(lambda: storage.turn(1) or all(each._has_probe_succeeded for each in away))
+    wait_for(lambda: storage.advance(1) or all(each._has_probe_succeeded for each in away))
     assert answers() == {QueryStatus.ANSWERED}
 
 
@@ -903,25 +903,25 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     users = [("alice", "example.com"), ("alice", "b.example"), ("a" * 65, "b.example")]
     for port, (user, domain) in enumerate(users, 5071):
         request = build_register(user, port, domain=domain)
-        ((status, *_),) = storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        ((status, *_),) = storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
-        ((record,),) = storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
+        ((record,),) = storage.query(QueryKind.LOOKUP, f"{user}@{domain}".encode())
         assert [binding.contact for binding in decode(record)] == [
             f"sip:{user}@127.0.0.1:{port}".encode()
         ]
     by_opensips = "kv_store = NULL, attr = 'x' WHERE domain = 'example.com'"
     storage.execute(f"UPDATE location SET {by_opensips}")
-    ((record,),) = storage.ask(QueryKind.LOOKUP, b"alice@example.com")
+    ((record,),) = storage.query(QueryKind.LOOKUP, b"alice@example.com")
     (theirs,) = decode(record)
     assert theirs.version == record_version_for_time(theirs.modified) > 0, (
         "the version follows last_modified, so that the newer contact is called"
     )
     again = build_register("alice", 5071, 2, domain="example.com")
-    storage.ask(QueryKind.REGISTER, again, here, b"127.0.0.1:5060")
+    storage.query(QueryKind.REGISTER, again, here, b"127.0.0.1:5060")
     assert storage.users(column="attr") == {"x", None}, "OpenSIPS' attr column is preserved"
     for nobody in (b"bob@example.com", b"\xff@example.com"):
-        assert storage.parts(QueryKind.LOOKUP, nobody) == [
+        assert storage.query_parts(QueryKind.LOOKUP, nobody) == [
             QueryResultPart(0, QueryStatus.ANSWERED, False, [])
         ]
     assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
@@ -929,9 +929,9 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
         "otherwise the private table would fill up"
     )
     stale = build_register("alice", 5071, 1, domain="example.com")
-    ((status, reason, _),) = storage.ask(QueryKind.REGISTER, stale, here, b"127.0.0.1:5060")
+    ((status, reason, _),) = storage.query(QueryKind.REGISTER, stale, here, b"127.0.0.1:5060")
     assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is out of order"
-    assert storage.parts(QueryKind.REGISTER, b"no SIP", here, b"")[0].status == QueryStatus.FAILED
+    assert storage.query_parts(QueryKind.REGISTER, b"no SIP", here, b"")[0].status == QueryStatus.FAILED
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
@@ -939,16 +939,16 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
     child, here = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
     began = time.strftime("%F %T")
     request = build_register("first", 5071, domain="example.com")
-    storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+    storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
     for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
         child.tables.access_tables.row_lists.publish_rows(
             DOMAIN_TABLE_LIST_ID, [[domain.encode(), None, b"0"]]
         )
         for cseq in (1, 2):
             request = build_register(user, 5071, cseq, domain=domain)
-            assert storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+            assert storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
             child.prepare_reload(child)()
-        assert storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
+        assert storage.query(QueryKind.LOOKUP, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
     assert min(storage.users(column="last_modified")) >= began, "in the database's time zone"
 
@@ -1006,11 +1006,11 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
     added = {"routes": GatewaySetSettings(table="dispatcher")}
     reloaded.config = child.config.model_copy(update={"gateways": added})
     assert child.prepare_reload(reloaded) is None
-    storage.turn(), storage.process.gateway_loader._thread.join()
+    storage.advance(), storage.process.gateway_loader._thread.join()
     commit, child.config = child.prepare_reload(reloaded), reloaded.config
-    commit(), storage.turn(), storage.process.gateway_loader._thread.join()
+    commit(), storage.advance(), storage.process.gateway_loader._thread.join()
     assert child.tables.gateways.snapshot_generation == 1, "loaded only once"
-    storage.ask(QueryKind.GATEWAYS), storage.process.gateway_loader._thread.join()
+    storage.query(QueryKind.GATEWAYS), storage.process.gateway_loader._thread.join()
     assert child.tables.gateways.snapshot_generation == 2
 
 
@@ -1023,7 +1023,7 @@ def test_reload_applies_to_registrar_in_sql_only_mode(storage):
         child.config = child.config.model_copy(update={"registrar": registrar})
         child.prepare_reload(child)()
         request = build_register(user, 5071, domain="example.com")
-        ((_, _, headers),) = storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        ((_, _, headers),) = storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
         granted.append(int(headers.partition(b"expires=")[2].split()[0]))
     assert granted[0] > 90 >= granted[1]
 
@@ -1034,7 +1034,7 @@ def test_opensips_columns_are_deleted_with_their_row(storage):
 
     def ask(*said: int) -> None:
         request = build_register("alice", 5071, *said, domain="example.com")
-        assert storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+        assert storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
 
     ask(1), storage.execute("UPDATE location SET kv_store = NULL, attr = 'x'")
     ask(2, 0), ask(3)
@@ -1050,9 +1050,9 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     request = build_register("alice", 5071, domain="example.com")
     for call_id in (b"call-alice", b"another"):
         asked = request.replace(b"call-alice", call_id)
-        ((status, *_),) = storage.ask(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
+        ((status, *_),) = storage.query(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
         assert status == b"200"
-    ((record,),) = storage.ask(QueryKind.LOOKUP, b"alice@example.com")
+    ((record,),) = storage.query(QueryKind.LOOKUP, b"alice@example.com")
     as_in_other_modes = {*binding_contact_ids(b"alice@example.com", decode(record), rows == 2)}
     assert (storage.users(column="contact_id"), len(as_in_other_modes)) == (as_in_other_modes, rows)
     storage.play(11)
@@ -1124,7 +1124,7 @@ def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
         return encode(record)
 
     monkeypatch.setattr(dialog_mirror, "encode", come_between)
-    storage.ask(QueryKind.SYNC_DIALOGS)
+    storage.query(QueryKind.SYNC_DIALOGS)
     assert (dialog_mirror.encode, storage.users("dialog", "callid")) == (encode, set())
 
 
@@ -1234,7 +1234,7 @@ def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
         end_call(records, number, variables=variables)
     for column in calls[-1]:
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT NOT NULL DEFAULT 'none'")
-    storage.turn()
+    storage.advance()
     found = storage.execute("SELECT account, rate FROM acc ORDER BY id")
     assert found == [(call.get("account", "none"), call.get("rate", "none")) for call in calls]
 
@@ -1249,9 +1249,9 @@ def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
     records.write_bytes(whole[:-9])  # the last line is still being written
     assert storage.process.cdr_writer.tick(storage.now)
     assert storage.users("acc", "callid") == {*"01"}
-    storage.turn(), records.write_bytes(whole), storage.turn(1)
+    storage.advance(), records.write_bytes(whole), storage.advance(1)
     assert storage.users("acc", "callid") == {*"0123"}
-    storage.fail("sipherd_accounted", 1064), storage.turn(1)
+    storage.fail("sipherd_accounted", 1064), storage.advance(1)
     assert not any("cannot write CDRs" in line for line in lines)
 
 
@@ -1259,27 +1259,27 @@ def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
     def written() -> list[set[str]]:
         return [storage.users("acc", "callid", number) for number in (0, 1)]
 
-    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
-    end_call(records, 1), storage.turn(1), end_call(records, 2), storage.turn(0.5)
+    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
+    end_call(records, 1), storage.advance(1), end_call(records, 2), storage.advance(0.5)
     assert written() == [set(), {"1"}]
-    storage.turn(0.5)
+    storage.advance(0.5)
     records.rename(records.with_suffix(".old"))
-    end_call(records, 3), end_call(records, 6), storage.turn(1)  # another file of the same size
+    end_call(records, 3), end_call(records, 6), storage.advance(1)  # another file of the same size
     assert written() == [set(), {*"1236"}]
     storage.child.config = with_setting(storage.child.config, "dialog", "cdr_tables", False)
-    storage.end(), storage.begin(), storage.turn(1)
+    storage.end(), storage.begin(), storage.advance(1)
     assert written()[0] == set()
 
 
 def test_cdrs_are_not_delayed_by_foreign_lines_or_failing_database(storage, records, monkeypatch):
     monkeypatch.setattr(cdr_reader, "CDRS_PER_SQL_TRANSACTION", 2)
-    end_call(records, 1), storage.turn()
+    end_call(records, 1), storage.advance()
     with records.open("a") as opened:
         opened.write('no JSON\n5\n["did"]\n{"event": "rotated"}\n')
     event.listen(storage.process.database_set.databases[0].engine, "commit", lose_connection)
     end_call(records, 2)
     assert storage.process.cdr_writer.tick(storage.now + 1), "the second write has started"
-    storage.turn(1)
+    storage.advance(1)
     assert storage.users("acc", "callid", 1) == {"1", "2"}
 
 
@@ -1287,7 +1287,7 @@ def test_added_cdr_columns_get_fields_despite_same_named_variables(storage, reco
     for column in ("hung_up", "code"):
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} CHAR(4)")
     end_call(records, 1, hung_up="caller", start=1.9, duration=1.001, variables={"code": "x"})
-    storage.turn()
+    storage.advance()
     began = time.strftime("%F %T", time.localtime(1))
     found = storage.execute("SELECT hung_up, code, ms_duration, created FROM acc")
     assert found == [("call", "200", 1_001, began)]
@@ -1296,7 +1296,7 @@ def test_added_cdr_columns_get_fields_despite_same_named_variables(storage, reco
 def test_structured_cdr_field_is_stored_as_json(storage, records):
     for column in ("profiles", "media"):
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT")
-    end_call(records, 1, profiles=[["caller", "alice"]], media={"lost": 2}), storage.turn()
+    end_call(records, 1, profiles=[["caller", "alice"]], media={"lost": 2}), storage.advance()
     found = storage.execute("SELECT profiles, media FROM acc")
     assert found == [('[["caller","alice"]]', '{"lost":2}')]
 
@@ -1308,7 +1308,7 @@ def test_characters_rejected_by_acc_table_do_not_block_cdrs(storage, records):
     storage.execute(f"CREATE TRIGGER judge BEFORE INSERT ON acc {judge}")
     phrases = ["\N{MUSHROOM}" * 9, "a\0b\0", "OK"]
     for number, phrase in enumerate(phrases):
-        end_call(records, number, phrase=phrase), storage.turn(1)
+        end_call(records, number, phrase=phrase), storage.advance(1)
     asked = "SELECT sip_reason FROM acc ORDER BY id"
     found = [[row[0] for row in storage.execute(asked, database=n)] for n in (0, 1)]
     assert found == [[(r"\U0001f344" * 9)[:32], r"a\x00b\x00", "OK"], phrases]
@@ -1316,15 +1316,15 @@ def test_characters_rejected_by_acc_table_do_not_block_cdrs(storage, records):
 
 def test_old_cdr_file_is_never_read_twice(storage, records):
     old, reached, missed = (records.with_suffix(f".jsonl.{n}") for n in (3, 2, 1))
-    end_call(old, 1), end_call(records, 2), storage.turn(1)
+    end_call(old, 1), end_call(records, 2), storage.advance(1)
     records.rename(reached).write_bytes(b"\x1f\x8b")  # compressed
     end_call(missed, 3), end_call(records, 4)
-    storage.end(), storage.begin(), storage.turn(1)
+    storage.end(), storage.begin(), storage.advance(1)
     records.rename(reached)
     os.utime(old, (time.time() + 9, time.time() + 9))  # as in a fresh copy
-    end_call(records, 0), storage.turn(1)  # the clock was set back
+    end_call(records, 0), storage.advance(1)  # the clock was set back
     storage.execute("DELETE FROM sipherd_accounted WHERE id != 7")  # as left by earlier versions
-    end_call(records, 5), storage.turn(1)
+    end_call(records, 5), storage.advance(1)
     assert storage.execute("SELECT callid FROM acc ORDER BY id") == [(each,) for each in "123405"]
 
 
@@ -1338,11 +1338,11 @@ def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch
             opened.writelines(
                 orjson.dumps(detail | {"did": n, "call_id": n}) + b"\n" for n in calls
             )
-        storage.turn(seconds)
+        storage.advance(seconds)
         asked = "SELECT callid FROM missed_calls ORDER BY id"
         return ["".join(row[0] for row in storage.execute(asked, database=n)) for n in (0, 1)]
 
-    storage.turn()  # there is no file yet
+    storage.advance()  # there is no file yet
     assert after(1, "12345") == ["12345", "12345"]
     assert after(1, "6") == after(1) == ["123456", "123456"]
     storage.execute("ALTER TABLE acc RENAME TO gone", database=1)
@@ -1362,7 +1362,7 @@ def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch
 )
 def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
     storage.play()
-    storage.refuse("alice"), storage.refuse("bob", database=1)
+    storage.reject_rows("alice"), storage.reject_rows("bob", database=1)
     storage.register("alice"), storage.register("bob")
     stores = storage.process.database_set
     storage.process.read_change_ring(storage.now)
@@ -1380,7 +1380,7 @@ def test_process_polls_even_without_wakeups(storage):
     storage.play()
     idle_s = process.poll_timeout_s()
     for number in (0, 1):
-        storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
+        storage.query(QueryKind.SET_DATABASE, number, 0, 0)
     storage.play(1)
     away_s = process.poll_timeout_s()
     process.query_handler.result_sender.pending_messages.append((0.0, 0, 0, b""))
@@ -1397,7 +1397,7 @@ def test_register_response_reflects_database_result(storage, lines):
 
     def answer(user: str, *said: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
         request = build_register(user, 5071, *said, agent=agent, domain="new.example")
-        (part,) = storage.parts(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        (part,) = storage.query_parts(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
         return part.status, [row[0] for row in part.rows]
 
     storage.child.tables.access_tables.row_lists.publish_rows(
@@ -1407,20 +1407,20 @@ def test_register_response_reflects_database_result(storage, lines):
     assert storage.users(column="domain || user_agent") == {"new.examplex", "new.exampleCafé"}
     assert answer("alice", 2, 0) == (QueryStatus.ANSWERED, [b"200"])
     assert storage.users() == {"bob"}
-    storage.refuse("carol")
+    storage.reject_rows("carol")
     assert answer("carol") == (QueryStatus.ANSWERED, [b"500"])
-    storage.refuse("Büro", "user_agent")  # as if the database supported only ASCII
+    storage.reject_rows("Büro", "user_agent")  # as if the database supported only ASCII
     assert answer("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
     assert storage.child.tables.process_table.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
     assert answer("bob", 2) == (QueryStatus.FAILED, [])
-    assert storage.parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.FAILED
+    assert storage.query_parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.FAILED
     for number in (0, 1):
-        storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
+        storage.query(QueryKind.SET_DATABASE, number, 0, 0)
     assert answer("bob", 3) == (QueryStatus.UNAVAILABLE, [])
-    assert storage.parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.UNAVAILABLE
-    assert storage.parts(QueryKind.DOMAINS)[0].status == QueryStatus.UNAVAILABLE
+    assert storage.query_parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.UNAVAILABLE
+    assert storage.query_parts(QueryKind.DOMAINS)[0].status == QueryStatus.UNAVAILABLE
     for event_ in ("register failed", "lookup failed", "expired rows not deleted"):
         assert any(f'{event_} error="no such table: location"' in line for line in lines)
     assert any(
@@ -1435,7 +1435,7 @@ def test_sync_command_compares_all_bindings(storage):
     table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
     storage.execute("DELETE FROM location WHERE username = 'b'")
     flushes = storage.status["flushes"]
-    storage.ask(QueryKind.SYNC)
+    storage.query(QueryKind.SYNC)
     assert (table.count, storage.users()) == (2, {"a", "b"})
     assert (storage.status["flushes"], storage.status["written"]) == (flushes + 1, True)
 
@@ -1447,14 +1447,14 @@ def test_commands_load_dialogs_or_replace_all_rows(storage):
     storage.put(opensips_row(1, 5060))
     storage.play(1)
     assert child.tables.dialogs.count == 0, "not loaded without a command"
-    storage.ask(QueryKind.SYNC_DIALOGS)
+    storage.query(QueryKind.SYNC_DIALOGS)
     assert child.tables.dialogs.count == 1
     storage.put(opensips_row(2, 5060, state=99))
-    storage.ask(QueryKind.SYNC_DIALOGS)
+    storage.query(QueryKind.SYNC_DIALOGS)
     assert storage.users("dialog", "callid") == {"theirs-1", "theirs-2"}
     storage.execute("UPDATE dialog SET caller_sock = 'wrong'")
     flushes = storage.status["flushes"]
-    storage.ask(QueryKind.RESTORE_DIALOGS)
+    storage.query(QueryKind.RESTORE_DIALOGS)
     assert storage.users("dialog", "callid || caller_sock") == {"theirs-1udp:127.0.0.1:5060"}
     assert (flushes, storage.status["flushes"]) == (2, 3)
 
@@ -1465,7 +1465,7 @@ def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
     table = storage.child.tables.dialogs
     ((key, _),) = table.scan(0, 9)[0]
     assert table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
-    storage.ask(QueryKind.SYNC_DIALOGS)
+    storage.query(QueryKind.SYNC_DIALOGS)
     assert (table.count, storage.users("dialog", "callid")) == (0, set())
 
 
@@ -1491,7 +1491,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     writers[0].database.close()
     assert change("CREATE TABLE t (a)") == (QueryStatus.ANSWERED, [[b"count"], [b"0"]])
     assert change("DELETE FROM location") == (QueryStatus.ANSWERED, [[b"count"], [b"2"]])
-    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
+    storage.query(QueryKind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
     readers = [PolicySqlSession(url, storage.child.log, is_read_only=True) for url in urls]
     job = PolicySqlJob(
@@ -1516,15 +1516,15 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     writers[0].database.breaker.retry_at = inf
     assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], "now it fails over"
     queries.databases[0].breaker.is_enabled = False
-    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
     assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
     with pytest.raises(DatabaseUnavailable):
         storage.process.database_set.fetch_rows(text("SELECT 1"))
-    assert storage.parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
-    assert storage.parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
-    assert storage.parts(QueryKind.LOOKUP, b"for another mode") == []
+    assert storage.query_parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
+    assert storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
+    assert storage.query_parts(QueryKind.LOOKUP, b"for another mode") == []
     monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
-    (part,) = storage.parts(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
+    (part,) = storage.query_parts(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert (part.status, queries.threads) == (QueryStatus.TOO_MANY, [])
     for each in (*writers, *readers):
         each.database.close()
@@ -1622,7 +1622,7 @@ def test_status_shows_state_of_each_database(storage):
     ]
     named = ("mode", "policy", "loaded", "away", "tables", "pending", "written", "lists")
     shown = [storage.status[name] for name in named]
-    assert shown == [THROUGH, "failover", True, False, [LOCATION], 0, True, True]
+    assert shown == [WRITE_THROUGH, "failover", True, False, [LOCATION], 0, True, True]
     breaker, found = storage.process.database_set.mirrored_databases[0].database.breaker, []
     breaker.retry_at = inf
     for again in (b"0", b"1"):
@@ -1654,7 +1654,7 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
     ("settings", "end", "leaves", "noted"),
     [
         ({"policy": "failover"}, "stop_fd", True, [{7}, set()]),
-        ({"policy": "parallel", "mode": BACK}, "supervisor_liveness_fd", True, [{7}, {7}]),
+        ({"policy": "parallel", "mode": WRITE_BACK}, "supervisor_liveness_fd", True, [{7}, {7}]),
         ({"policy": "parallel"}, "stop_fd", False, [set(), set()]),
     ],
 )
@@ -1683,7 +1683,7 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     poll = SimpleNamespace(register=lambda fd, _: watched.append(fd), poll=sleep)
     monkeypatch.setattr(select, "poll", lambda: poll)
     assert storage.process.serve() == 0
-    assert slept == [(0, False), (1_000 * MAX_IDLE_SLEEP_S, child.config.storage.mode == THROUGH)]
+    assert slept == [(0, False), (1_000 * MAX_IDLE_SLEEP_S, child.config.storage.mode == WRITE_THROUGH)]
     phones = {"before", "a"}
     second = phones if child.config.storage.policy == "parallel" else set()
     assert [storage.users(database=number) for number in (0, 1)] == [phones, second]
@@ -1718,7 +1718,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 
 @pytest.mark.parametrize(
     ("settings", "is_woken"),
-    [({}, True), ({"mode": BACK}, False), ({"mode": BACK, "calls": "realtime"}, True)],
+    [({}, True), ({"mode": WRITE_BACK}, False), ({"mode": WRITE_BACK, "calls": "realtime"}, True)],
 )
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
@@ -1734,7 +1734,7 @@ def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
 @pytest.mark.parametrize(
     ("settings", "changed"),
     [
-        ({"mode": "single-instance-no-db", "calls": "realtime"}, ("storage", "mode", THROUGH)),
+        ({"mode": "single-instance-no-db", "calls": "realtime"}, ("storage", "mode", WRITE_THROUGH)),
         ({}, ("dialog", "db_mode", "realtime")),
     ],
 )
@@ -1780,7 +1780,7 @@ def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
 def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.play()
     for number in (0, 1):
-        storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
+        storage.query(QueryKind.SET_DATABASE, number, 0, 0)
     storage.child.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
@@ -1806,13 +1806,13 @@ def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
 def test_expiry_event_has_domain_of_its_user(storage):
     here, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
     for port, domain in enumerate(("example.com", "b.example"), 5071):
-        storage.ask(
+        storage.query(
             QueryKind.REGISTER,
             build_register("alice", port, domain=domain),
             here,
             b"127.0.0.1:5060",
         )
-    storage.execute("UPDATE location SET expires = 1"), events.pop_batch(9), storage.turn(11)
+    storage.execute("UPDATE location SET expires = 1"), events.pop_batch(9), storage.advance(11)
     told = {HistoryEvent.decode(data).user for *_, data in events.pop_batch(9)}
     assert told == {b"alice@example.com", b"alice@b.example"}
 
@@ -1821,7 +1821,7 @@ def test_expiry_event_has_domain_of_its_user(storage):
 def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
     """Any caller can dial such characters, and OpenSIPS tables are often in latin1."""
     storage.fail("location.username =", 1267)
-    found = storage.parts(QueryKind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
+    found = storage.query_parts(QueryKind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
     assert found == [QueryResultPart(0, QueryStatus.ANSWERED, False, [])]
     assert not any("lookup failed" in line for line in lines)
 
@@ -1831,9 +1831,9 @@ def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
     here, began = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
     storage.process.database_set.databases[1].breaker.is_enabled = False
     failing = storage.fail("localtime", 2006)
-    storage.turn(), failing.clear()
+    storage.advance(), failing.clear()
     storage.process.database_set.databases[0].on_success()
-    storage.ask(
+    storage.query(
         QueryKind.REGISTER, build_register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060"
     )
     assert min(storage.users(column="last_modified")) >= began
@@ -1847,16 +1847,16 @@ def test_only_register_locks_rows_and_wildcard_removes_all(storage):
         if statement.is_select:
             locks.append("FOR UPDATE" in str(statement))  # the clause is not sent to SQLite
 
-    storage.turn()
+    storage.advance()
     event.listen(storage.process.database_set.databases[0].engine, "before_execute", note)
     requests = [
         build_register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)
     ]
     for request, rows in zip(requests, (1, 2, 0), strict=True):
         asked = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
-        storage.ask(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
+        storage.query(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
         assert len(storage.users(column="contact")) == rows
-    storage.ask(QueryKind.LOOKUP, b"a@example.com")
+    storage.query(QueryKind.LOOKUP, b"a@example.com")
     assert locks == [True, True, True, False]
 
 

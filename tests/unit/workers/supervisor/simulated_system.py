@@ -25,7 +25,7 @@ from workers.supervisor.sockets import SocketError
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import LiveUpgradeHistory
 
-MOST_WAITS: Final = 20_000
+MAX_WAITS: Final = 20_000
 
 
 class Machine:
@@ -33,11 +33,11 @@ class Machine:
 
     def __init__(self) -> None:
         self.clock = 100.0
-        self.living: dict[int, str] = {}
+        self.running: dict[int, str] = {}
         self.ended: list[ProcessExit] = []
         self.sent: list[tuple[int, int]] = []
         self.signals: list[int] = []
-        self.deaf = False
+        self.ignoring_signals = False
         self.fork_fails = 0
         self.forks = 0
         self.waits = 0
@@ -54,19 +54,19 @@ class Machine:
             raise BlockingIOError(11, "Resource temporarily unavailable")
         self.forks += 1
         pid = next(self.pids)
-        self.living[pid] = "alive"
+        self.running[pid] = "alive"
         return pid
 
     def kill(self, pid: int, number: int) -> None:
         self.sent.append((pid, number))
-        if number == signal.SIGKILL or (not self.deaf and number != signals.DUMP_STACK_SIGNAL):
+        if number == signal.SIGKILL or (not self.ignoring_signals and number != signals.DUMP_STACK_SIGNAL):
             self.end(pid, None, number)
 
     def restore_normal_priority(self, pid: int) -> None:
         pass
 
     def end(self, pid: int, code: int | None, number: int | None = None) -> None:
-        if self.living.pop(pid, None):
+        if self.running.pop(pid, None):
             self.ended.append(ProcessExit(pid, code, number))
 
     def reap_children(self, ended: deque[ProcessExit]) -> None:
@@ -76,7 +76,7 @@ class Machine:
     def wait(self, timeout_s: float | None, found: deque[int]) -> None:
         assert timeout_s is not None
         self.waits += 1
-        if self.waits >= MOST_WAITS:
+        if self.waits >= MAX_WAITS:
             raise SystemExit("it never ends")  # the supervisor would survive an ordinary exception
         if self.script:
             self.script.pop(0)()
@@ -91,21 +91,21 @@ class Rows:
     """Fake process table: tests set the heartbeats and inspect the counters."""
 
     def __init__(self) -> None:
-        self.beats: Counter[int] = Counter()
-        self.counted: Counter[int] = Counter()
+        self.heartbeats: Counter[int] = Counter()
+        self.counts: Counter[int] = Counter()
         self.gauges: defaultdict[int, dict[int, int]] = defaultdict(dict)
         self.released: list[int] = []
 
     def read_row(self, row: int) -> Any:
-        return SimpleNamespace(last_heartbeat_at=self.beats[row], pid=1)
+        return SimpleNamespace(last_heartbeat_at=self.heartbeats[row], pid=1)
 
     def record_heartbeat(self, row: int, now_ms: int) -> None:
-        self.beats[row] = now_ms
+        self.heartbeats[row] = now_ms
 
     def counters(self, row: int) -> Any:
         """Return fake counters that record only row 0, the one row the supervisor may write."""
         return SimpleNamespace(
-            add=lambda column, n=1: self.counted.update({} if row else {column: n}),
+            add=lambda column, n=1: self.counts.update({} if row else {column: n}),
             set=lambda column, value: self.gauges[row].update({column: value}),
         )
 
@@ -220,28 +220,28 @@ class World:
         return self.supervisor.run()
 
     def all_up(self) -> None:
-        self.property.up = set(self.machine.living)
+        self.property.up = set(self.machine.running)
 
     def term(self) -> None:
         self.machine.signals = [signal.SIGTERM]
 
     def all_end(self) -> None:
-        for pid in list(self.machine.living):
+        for pid in list(self.machine.running):
             self.machine.end(pid, 0)
 
     def later(self, seconds: float) -> Any:
         def step() -> None:
             self.machine.clock += seconds
             for slot in self.supervisor.slots:
-                self.property.rows.beats[slot.row] += 1
+                self.property.rows.heartbeats[slot.row] += 1
 
         return step
 
     def silent(self, seconds: float, row: int) -> Any:
         def step() -> None:
-            before = self.property.rows.beats[row]
+            before = self.property.rows.heartbeats[row]
             self.later(seconds)()
-            self.property.rows.beats[row] = before
+            self.property.rows.heartbeats[row] = before
 
         return step
 
@@ -254,8 +254,8 @@ class System:
         self.machine, self.property = self.world.machine, self.world.property
         self.supervisor = self.world.supervisor
         self.generations = self.supervisor.generations
-        self.places = self.property.tables.worker_table
-        self.machine.at_each_wait = self.live
+        self.worker_table = self.property.tables.worker_table
+        self.machine.at_each_wait = self.step_children
         self.calls: dict[int, int] = {}  # calls in progress, by worker position
         self.reluctant: set[int] = set()  # generations whose workers do not become ready
         self.failing: set[int] = set()  # generations whose workers cannot start
@@ -270,28 +270,28 @@ class System:
     def stage(self) -> SupervisorStage:
         return self.supervisor.lifecycle.stage
 
-    def live(self) -> None:
+    def step_children(self) -> None:
         """Simulate what all children do between two waits of the supervisor."""
         slots = {slot.pid: slot for slot in self.supervisor.slots}
-        for pid in list(self.machine.living):
+        for pid in list(self.machine.running):
             slot = slots.get(pid)
             if slot is None:
                 self.try_revision(pid)
-            elif not self.does(slot):
+            elif not self.should_act(slot):
                 continue
             elif slot.generation:
                 self.work(slot)
             else:
                 self.property.up.add(pid)
-                self.property.rows.beats[slot.row] += 1
+                self.property.rows.heartbeats[slot.row] += 1
                 self.property.config_reload_state.report_prepare_result(
                     slot.row, self.property.config_reload_state.proposed_revision_number, True
                 )
                 if self.stage is SupervisorStage.STOPPING:
                     self.machine.end(pid, ExitCode.OK)
-        self.look_for_a_gap()
+        self.assert_sockets_are_read()
 
-    def does(self, slot: ChildSlot) -> bool:
+    def should_act(self, slot: ChildSlot) -> bool:
         """Return True if the child in `slot` should act in this step."""
         return True
 
@@ -304,8 +304,8 @@ class System:
         if slot.generation in self.failing:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
-        order, place = self.places.get_command(slot.index), slot.index
-        self.property.rows.beats[slot.row] += 1
+        order, place = self.worker_table.get_command(slot.index), slot.index
+        self.property.rows.heartbeats[slot.row] += 1
         if slot.pid not in self.mute:
             self.property.up.add(slot.pid)
         elif order not in {WorkerCommand.NO_WORKER, WorkerCommand.INITIALIZE}:
@@ -319,22 +319,22 @@ class System:
             self.machine.end(slot.pid, ExitCode.OK)
         elif order is WorkerCommand.INITIALIZE:
             if slot.generation not in self.reluctant:
-                self.places.report_phase(place, WorkerPhase.READY)
+                self.worker_table.report_phase(place, WorkerPhase.READY)
         elif order is WorkerCommand.SERVE:
-            self.places.report_phase(place, WorkerPhase.SERVING)
+            self.worker_table.report_phase(place, WorkerPhase.SERVING)
         else:
             live = self.calls.get(place, 0)
-            self.places.report_phase(
+            self.worker_table.report_phase(
                 place, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
             )
-        if 0 < self.places.acknowledged_version(place) < self.places.version:
+        if 0 < self.worker_table.acknowledged_version(place) < self.worker_table.version:
             os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
-        self.places.acknowledge_version(place, self.places.version)
+        self.worker_table.acknowledge_version(place, self.worker_table.version)
 
-    def look_for_a_gap(self) -> None:
+    def assert_sockets_are_read(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""
         reading = any(
-            self.places.get_command(index)
+            self.worker_table.get_command(index)
             in {WorkerCommand.SERVE, WorkerCommand.REJECT_NEW_REQUESTS}
             for index in range(MAX_WORKER_SLOTS)
         )

@@ -110,7 +110,7 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
     """Children do not wake the supervisor, so it must poll faster than it checks for hangs."""
 
     def live() -> None:
-        system.live()
+        system.step_children()
         if system.count_logged("reloaded") and system.generations.starting_generation:
             unread.append(system.machine.clock - waits[-1])
         if system.property.done["all woken"]:  # woken by the revision offer
@@ -159,7 +159,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     def reload(*hosts: int) -> list[Any]:
         expected = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
         write = lambda: setattr(system, "verdict", expected)  # noqa: E731
-        look = lambda: read.append(system.places.retained_listeners(2))  # noqa: E731
+        look = lambda: read.append(system.worker_table.retained_listeners(2))  # noqa: E731
         return [write, system.send(signal.SIGHUP), *system.passes(2), look]
 
     read: list[int] = []
@@ -187,7 +187,7 @@ def test_call_at_old_worker_may_ring_until_timer_c(system):
 def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations = system.generations
     generations.start_generation("a reload", 2, (OTHER,), hold_handover=True)
-    system.live()
+    system.step_children()
     generations.tick(1e6)
     assert generations.is_new_generation_ready, "waiting for the handover does not time out"
     generations.starting_generation.slots[1].pid = 0
@@ -235,7 +235,7 @@ def test_sigterm_drains_calls_until_drain_timeout():
         end = system.machine.clock + hang_up_s
 
         def hang_up(system: System = system, end: float = end) -> None:
-            system.live()
+            system.step_children()
             if system.machine.clock >= end:
                 system.calls.clear()
 
@@ -248,7 +248,7 @@ def test_sigterm_drains_calls_until_drain_timeout():
 
 def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     """Otherwise requests that the worker has not read yet would get no response."""
-    slots, places = system.generations.serving.slots, system.places
+    slots, places = system.generations.serving.slots, system.worker_table
     for slot in slots:
         slot.pid = 1_000 + slot.index
         places.report_phase(slot.index, WorkerPhase.EMPTY)
@@ -269,10 +269,10 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
 
 
 EVENTS: Final = ("HUP", "HUP to others", "TTIN", "TTOU", "USR1", "kill old", "kill new", "TERM")
-EVENTS_ALSO: Final = (*EVENTS, "QUIT")
+SECOND_EVENTS: Final = (*EVENTS, "QUIT")
 
 
-def happen(system: System, event: str) -> None:
+def event_step(system: System, event: str) -> None:
     generations = system.generations
     if event.startswith("HUP"):
         others = revision(3, OTHER)
@@ -292,7 +292,7 @@ def happen(system: System, event: str) -> None:
 @pytest.mark.parametrize("first", EVENTS)
 def test_every_pair_of_events_at_every_moment(first):
     steps_seen: set[Any] = set()
-    for second, moment in product(EVENTS_ALSO, range(14)):
+    for second, moment in product(SECOND_EVENTS, range(14)):
         system = System()
         system.property.log_output.sink.reopen = lambda: ""
         system.calls = {0: 1} if moment % 2 else {}
@@ -306,17 +306,17 @@ def test_every_pair_of_events_at_every_moment(first):
             system.calls.clear()
 
         status = system.run(
-            lambda system=system: happen(system, first),
+            lambda system=system: event_step(system, first),
             *[look] * moment,
-            lambda system=system, second=second: happen(system, second),
+            lambda system=system, second=second: event_step(system, second),
             *[look] * 20,
             hang_up,
             *system.passes(8),
             system.send(signal.SIGTERM),
         )
         assert status == 0, (second, moment, system.property.count_logged)
-        assert not system.machine.living, (second, moment)
-        orders = {system.places.get_command(index) for index in range(MAX_WORKER_SLOTS)}
+        assert not system.machine.running, (second, moment)
+        orders = {system.worker_table.get_command(index) for index in range(MAX_WORKER_SLOTS)}
         assert orders <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, moment)
         system.world.close()
     gc.collect()  # free the shared memory mappings
@@ -329,13 +329,13 @@ def test_every_pair_of_events_at_every_moment(first):
         } <= steps_seen
 
 
-class Scarce:
+class MemoryFaultInjector:
     """Fault injector: the n-th call to a supervisor resource raises MemoryError."""
 
     def __init__(self, system: System, fails: int) -> None:
         self.left = fails
         held = system.property
-        held.tables.worker_table = system.generations._worker_table = self.guarded(system.places)
+        held.tables.worker_table = system.generations._worker_table = self.guarded(system.worker_table)
         held.tables.shards = self.guarded(held.tables.shards)
         for name in (
             "allocate_for_workers",
@@ -376,7 +376,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
         found: list[Any] = []
 
         def begin(system: System = system, fails: int = fails) -> None:
-            system.scarce = Scarce(system, fails)
+            system.scarce = MemoryFaultInjector(system, fails)
             system.machine.signals.append(signal.SIGTTIN)
 
         def look(system: System = system, found: list[Any] = found) -> None:
@@ -385,7 +385,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
             found.append((left, generations.starting_generation, generations.draining, len(slots)))
-            found.append((len(generations.serving.running_slots), pids == {*system.machine.living}))
+            found.append((len(generations.serving.running_slots), pids == {*system.machine.running}))
 
         script = [begin, *system.steps(20), *system.passes(20), look, system.send(signal.SIGTERM)]
         assert system.run(*script) == 0, fails

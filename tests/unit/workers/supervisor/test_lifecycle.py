@@ -37,14 +37,14 @@ from workers.supervisor.upgrade_state import ProgramCommand
 from workers.system.version import PROGRAM_DIRECTORY, VERSION
 
 RECORDING_FILE = Path(__file__).parent / "lifecycle.txt"
-HELD = (
+RECORDED_RESOURCE_METHODS = (
     "allocate_for_workers",
     "close_unused_sockets",
     "bind_sockets",
     "store_sockets_in_systemd",
     "wake_all_children",
 )
-PLACES = (
+RECORDED_WORKER_TABLE_METHODS = (
     "init_slot",
     "reset_phase",
     "set_command",
@@ -52,7 +52,7 @@ PLACES = (
     "increment_version",
     "set_stopping",
 )
-COUNTED = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
+COUNTER_NAME_BY_COLUMN = {column: name for name, column in counters.COLUMN_BY_NAME.items()}
 FIELDS = (  # substitutions that normalize the fields of a log line
     (re.escape(VERSION), "VERSION"),
     (re.escape(PROGRAM_DIRECTORY), "FOLDER"),
@@ -64,11 +64,11 @@ FIELDS = (  # substitutions that normalize the fields of a log line
 )
 
 
-class Over(BaseException):
+class ScenarioEnded(BaseException):
     """End of the scenario: no events are left, or the process has exec'd another program."""
 
 
-class Noted:
+class RecordingProxy:
     """Proxy that records calls to selected methods of an object."""
 
     def __init__(self, whole: Any, names: tuple[str, ...], note: Callable[..., None]) -> None:
@@ -86,10 +86,10 @@ class Noted:
         return call
 
 
-def shown(word: object) -> str:
+def format_value(word: object) -> str:
     """Format a value as it appears in the transcript."""
     if isinstance(word, set | tuple | list):
-        return "+".join(map(shown, word)) or "nothing"
+        return "+".join(map(format_value, word)) or "nothing"
     return word.name if isinstance(word, WorkerCommand) else str(word)
 
 
@@ -100,52 +100,52 @@ class RecordedSupervisor(System):
         super().__init__()
         self.slots = self.supervisor.slots
         self.lines: list[str] = []
-        self.turn: list[str] = []
+        self.iteration_actions: list[str] = []
         self.up: set[str] = set()
         self.trials: dict[int, tuple[str, int]] = {}
         self.hanging: set[str] = set()  # titles of hung processes
         self.busy: set[int] = set()  # generations whose workers are alive but ignore commands
         self.broken: set[str] = set()  # titles of processes of this program that cannot start
-        self.found = ""  # version of the program now installed
+        self.installed_version = ""  # version of the program now installed
         self.is_gone = False
-        self.tried: tuple[Any, ...] = ()  # arguments of the last trial run
+        self.trial_arguments: tuple[Any, ...] = ()  # arguments of the last trial run
         held, machine, rows = self.property, self.machine, self.property.rows
-        for name in HELD:
-            setattr(held, name, getattr(Noted(held, HELD, self.note), name))
-        held.count_logged = SimpleNamespace(append=self.note_line)  # type: ignore[assignment]
-        held.systemd_notifier._notify = lambda text, _=(): self.note(
+        for name in RECORDED_RESOURCE_METHODS:
+            setattr(held, name, getattr(RecordingProxy(held, RECORDED_RESOURCE_METHODS, self.record), name))
+        held.count_logged = SimpleNamespace(append=self.record_line)  # type: ignore[assignment]
+        held.systemd_notifier._notify = lambda text, _=(): self.record(
             "tell", text.partition("\nMONO")[0]
         )
-        held.tables.worker_table = self.generations._worker_table = Noted(
-            self.places, PLACES, self.note
+        held.tables.worker_table = self.generations._worker_table = RecordingProxy(
+            self.worker_table, RECORDED_WORKER_TABLE_METHODS, self.record
         )
-        held.tables.shards = Noted(held.tables.shards, ("distribute_shards",), self.note)
-        held.log_output.forward_child_lines = lambda: self.note("pass on the log")
-        held.tables.process_table = Noted(rows, ("release_row",), self.note)
-        self.fork, machine.fork = machine.fork, self.note_fork  # type: ignore[method-assign]
-        self.kill, machine.kill = machine.kill, self.note_kill  # type: ignore[method-assign]
-        self.end, machine.end = machine.end, self.note_end  # type: ignore[method-assign]
-        machine.restore_normal_priority = lambda pid: self.note("hurry", self.title(pid))  # type: ignore[method-assign]
-        held.log_output.sink.reopen = lambda: "" if self.found else "No space left"
+        held.tables.shards = RecordingProxy(held.tables.shards, ("distribute_shards",), self.record)
+        held.log_output.forward_child_lines = lambda: self.record("pass on the log")
+        held.tables.process_table = RecordingProxy(rows, ("release_row",), self.record)
+        self.fork, machine.fork = machine.fork, self.record_fork  # type: ignore[method-assign]
+        self.kill, machine.kill = machine.kill, self.record_kill  # type: ignore[method-assign]
+        self.end, machine.end = machine.end, self.record_exit  # type: ignore[method-assign]
+        machine.restore_normal_priority = lambda pid: self.record("hurry", self.title(pid))  # type: ignore[method-assign]
+        held.log_output.sink.reopen = lambda: "" if self.installed_version else "No space left"
 
-    def note(self, *words: object) -> None:
+    def record(self, *words: object) -> None:
         """Record an action, merging repeats for several worker positions.
 
         Watchdog notifications are left out because they have their own test.
         """
-        name, *rest = map(shown, words)
-        last = self.turn[-1].split(" ") if self.turn else []
+        name, *rest = map(format_value, words)
+        last = self.iteration_actions[-1].split(" ") if self.iteration_actions else []
         if name in {"set_command", "init_slot", "set_retained_listeners"} and last[:1] + last[
             2:
         ] == [
             name,
             *rest[1:],
         ]:
-            self.turn[-1] = " ".join([name, f"{last[1]}+{rest[0]}", *rest[1:]])
+            self.iteration_actions[-1] = " ".join([name, f"{last[1]}+{rest[0]}", *rest[1:]])
         elif rest != ["WATCHDOG=1"]:
-            self.turn.append(" ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION"))
+            self.iteration_actions.append(" ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION"))
 
-    def note_line(self, line: str) -> None:
+    def record_line(self, line: str) -> None:
         """Record a log line, dropping the repeated "is up" reports of simulated children."""
         event, _, fields = line.partition(" {")
         if event == "process is up":
@@ -153,7 +153,7 @@ class RecordedSupervisor(System):
         for found, instead in FIELDS:
             fields = re.sub(found, instead, fields)
         if event not in self.up:
-            self.turn.append(f"<{event}{fields}>")
+            self.iteration_actions.append(f"<{event}{fields}>")
         self.up |= {event} if event.endswith(" is up") else set()
 
     def title(self, pid: int) -> str:
@@ -161,36 +161,36 @@ class RecordedSupervisor(System):
             return self.trials[pid][0]
         return next((slot.process_title for slot in self.slots if slot.pid == pid), str(pid))
 
-    def note_fork(self, child: Any) -> int:
+    def record_fork(self, child: Any) -> int:
         pid = self.fork(child)
         first = child.args[0]
         if not hasattr(first, "process_title"):
             self.trials[pid] = f"trial by {first.func.__name__}", os.dup(child.args[1])
-            self.tried = first.args
-        self.note(
+            self.trial_arguments = first.args
+        self.record(
             "fork", first.process_title if hasattr(first, "process_title") else self.trials[pid][0]
         )
         return pid
 
-    def note_kill(self, pid: int, number: int) -> None:
-        self.note("kill", self.title(pid), signal.Signals(number).name)
+    def record_kill(self, pid: int, number: int) -> None:
+        self.record("kill", self.title(pid), signal.Signals(number).name)
         self.kill(pid, number)
 
-    def note_end(self, pid: int, code: int | None, number: int | None = None) -> None:
-        self.note("end of", self.title(pid))
+    def record_exit(self, pid: int, code: int | None, number: int | None = None) -> None:
+        self.record("end of", self.title(pid))
         self.hanging.discard(self.title(pid))
-        if pid in self.trials and pid in self.machine.living:
+        if pid in self.trials and pid in self.machine.running:
             os.close(self.trials[pid][1])
         self.end(pid, code, number)
 
-    def live(self) -> None:
+    def step_children(self) -> None:
         gauges, cleared = self.property.rows.gauges, dict.fromkeys(counters.GAUGES, 0)
         if gauges:
-            self.note("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
+            self.record("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
             gauges.clear()
-        if self.turn:
-            self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.turn)}")
-            self.turn.clear()
+        if self.iteration_actions:
+            self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.iteration_actions)}")
+            self.iteration_actions.clear()
         for slot in self.slots:  # children that were asked to stop do so
             if (
                 slot.pid
@@ -199,12 +199,12 @@ class RecordedSupervisor(System):
             ):
                 os.eventfd_read(slot.stop_fd)  # fails unless the child was notified
                 self.machine.end(slot.pid, ExitCode.OK)
-        super().live()
+        super().step_children()
 
-    def does(self, slot: ChildSlot) -> bool:
+    def should_act(self, slot: ChildSlot) -> bool:
         """Return True if the child in `slot` should act in this step."""
         if slot.generation in self.busy:
-            self.property.rows.beats[slot.row] += 1
+            self.property.rows.heartbeats[slot.row] += 1
         if (
             slot.process_title in self.broken
             and slot.program_number == self.property.live_upgrade_history.current_program_number
@@ -219,9 +219,9 @@ class RecordedSupervisor(System):
             return
         if name == "trial by _exec_dry_run":
             os.write(
-                said, b'{"version": "%b"}' % self.found.encode() if self.found else b"SyntaxError"
+                said, b'{"version": "%b"}' % self.installed_version.encode() if self.installed_version else b"SyntaxError"
             )
-            self.machine.end(pid, ExitCode.OK if self.found else ExitCode.CRASHED)
+            self.machine.end(pid, ExitCode.OK if self.installed_version else ExitCode.CRASHED)
         else:
             super().try_revision(pid)
 
@@ -282,7 +282,7 @@ class RecordedSupervisor(System):
 
     def let_deaf(self) -> None:
         """Make children ignore every signal but SIGKILL, even the request for a traceback."""
-        self.machine.deaf = True
+        self.machine.ignoring_signals = True
 
     def let_forks(self, fail: str) -> None:
         self.machine.fork_fails = int(fail)
@@ -309,14 +309,14 @@ class RecordedSupervisor(System):
         self, program: ProgramCommand, state: list[str], environment: dict[str, str]
     ) -> NoReturn:
         assert environment is self.property.systemd_notifier.environment
-        assert (program, state[0]) == (self.tried[0], self.tried[1][0])
+        assert (program, state[0]) == (self.trial_arguments[0], self.trial_arguments[1][0])
         if self.is_gone:
             raise FileNotFoundError(errno.ENOENT, "")
         over(self, "become", program, *state)
 
     def let_program(self, version: str) -> None:
         """Install a program of `version` that passes the trial run."""
-        self.found = version
+        self.installed_version = version
 
     def let_come(self, version: str, lacking: str = "") -> None:
         """Start as if just upgraded from `version`, or rolled back if it is "back"."""
@@ -357,8 +357,8 @@ class RecordedSupervisor(System):
 
 def over(recorder: RecordedSupervisor, *words: object) -> NoReturn:
     if words:
-        recorder.note(*words)
-    raise Over
+        recorder.record(*words)
+    raise ScenarioEnded
 
 
 def state_of(_: object, family: ChildProcesses, reload_asked: bool) -> list[str]:
@@ -367,7 +367,7 @@ def state_of(_: object, family: ChildProcesses, reload_asked: bool) -> list[str]
         [slot.process_title for slot in generation.running_slots]
         for generation in family.generations
     ]
-    return ["with", ", ".join(map(shown, living)), *["and reload"] * reload_asked]
+    return ["with", ", ".join(map(format_value, living)), *["and reload"] * reload_asked]
 
 
 @pytest.fixture
@@ -380,17 +380,17 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordedSupervisor]:
         upgrade, "build_rollback_state", lambda state, _, reason: [f"({reason})", *state]
     )
     monkeypatch.setattr(
-        upgrade, "unset_pure_python_env_var", lambda: recorder.note("end permission")
+        upgrade, "unset_pure_python_env_var", lambda: recorder.record("end permission")
     )
     monkeypatch.setattr(upgrade, "exec_with_state", recorder.become)
     yield recorder
     recorder.world.close()
 
 
-SCENES = sections(RECORDING_FILE)
+SECTIONS = sections(RECORDING_FILE)
 
 
-@pytest.mark.parametrize(("title", "text"), SCENES, ids=[title for title, _ in SCENES])
+@pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_supervisor_actions_match_transcript(
     title: str, text: str, recorder: RecordedSupervisor, request: Any
 ) -> None:
@@ -398,10 +398,10 @@ def test_supervisor_actions_match_transcript(
     first, *steps = recorder.steps_of(happens)
     first()
     recorder.machine.script = [*steps, *([] if "TERM" in happens else [lambda: over(recorder)])]
-    with suppress(Over):
-        recorder.note("end with", recorder.supervisor.run())
-    recorder.live()
-    counted = [f"{COUNTED[column]} {n}" for column, n in recorder.property.rows.counted.items()]
+    with suppress(ScenarioEnded):
+        recorder.record("end with", recorder.supervisor.run())
+    recorder.step_children()
+    counted = [f"{COUNTER_NAME_BY_COLUMN[column]} {n}" for column, n in recorder.property.rows.counts.items()]
     rows = (
         row
         for line in recorder.lines + counted

@@ -112,7 +112,7 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     added = SharedFileSpec(
         "further",
         "further.state",
-        made,
+        create_further_file,
         make_post_upgrade_table_opener(shared_files.SharedByteString),
     )
     monkeypatch.setattr(shared_files, "SharedTables", WithMore)
@@ -149,7 +149,7 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
     assert again.script_tables["notes"].read(b"notes\0alice") == b"away"
 
 
-def made(opening: SharedFileOpenContext) -> shared_files.SharedByteString:
+def create_further_file(opening: SharedFileOpenContext) -> shared_files.SharedByteString:
     return shared_files.SharedByteString.create(opening.delete_and_get_path("further.state"))
 
 

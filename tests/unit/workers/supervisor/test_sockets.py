@@ -185,7 +185,7 @@ def test_kernel_steers_datagram_to_owner_of_call_id(group):
         member.close()
 
 
-LIKE_IT = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
+CALL_ID_LOOKALIKES = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
 
 
 @pytest.mark.parametrize("reach", CALL_ID_SEARCH_LIMIT_CHOICES)
@@ -196,7 +196,7 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for at in range(4 * 8 * 6):  # each header at all eight alignments, and for several workers
-            name = f"{LIKE_IT[at % 4]}\r\nCall-ID: "
+            name = f"{CALL_ID_LOOKALIKES[at % 4]}\r\nCall-ID: "
             client.sendto(
                 sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8),
                 ("127.0.0.1", group.endpoint.port),
@@ -205,7 +205,7 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
             assert members[owner].recv(2_000) == sent, sent
         far = (
             (0, "Call-ID: "),
-            (393, f"{LIKE_IT[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: "),
+            (393, f"{CALL_ID_LOOKALIKES[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: "),
         )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
             call_id = f"{number}".ljust(reach.max_call_id_bytes - 1, "a")
@@ -252,7 +252,7 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     bpf.attach_bpf_program(ours.fileno(), bpf.SO_ATTACH_REUSEPORT_CBPF,
         build_steering_program(16, CALL_ID_SEARCH_LIMIT_CHOICES[-1]))
 """
-    run_in_a_network_of_its_own(script)
+    run_in_network_namespace(script)
 
 
 def poll_one(member: socket.socket) -> bool:
@@ -417,7 +417,7 @@ def ours() -> Iterator[socket.socket]:
         yield sock
 
 
-def passed(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
+def received_datagrams(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
     """Send the datagrams in `sent` and return those that arrive."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
         for data in sent:
@@ -433,14 +433,14 @@ def passed(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
 def test_filter_drops_same_requests_as_shedder(ours):
     sent = [request(b"REGISTER", number, 256 + number % 200) for number in range(400)]
     attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, HALF))
-    found = passed(ours, sent)
+    found = received_datagrams(ours, sent)
     assert found == [data for data in sent if shedding_hash(data, SALT) >> 16 >= HALF]
     assert 100 < len(found) < 300
     attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
-    assert passed(ours, sent) == []
+    assert received_datagrams(ours, sent) == []
     detach_socket_filter(ours.fileno())
     detach_socket_filter(ours.fileno())
-    assert passed(ours, sent) == sent
+    assert received_datagrams(ours, sent) == sent
 
 
 def test_filter_can_be_replaced_with_small_optmem_max():
@@ -454,10 +454,10 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     for below in range(3):
         attach_socket_filter(ours.fileno(), build_shedding_filter({SALT}, below))
 """
-    run_in_a_network_of_its_own(script)
+    run_in_network_namespace(script)
 
 
-def run_in_a_network_of_its_own(script: str) -> None:
+def run_in_network_namespace(script: str) -> None:
     alone = ["unshare", "--map-root-user", "--net", sys.executable, "-c", script]
     done = subprocess.run(alone, capture_output=True, text=True, check=False)
     if "unshare" in done.stderr:
@@ -471,10 +471,10 @@ def test_filter_passes_everything_but_long_registers(ours):
     sent += [b"SIP/2.0 200 OK\r\n".ljust(400), b"", b"\r\n", b"R", b"\0" * 400]
     sent += [request(b"REGISTER", number, 255) for number in range(20)]  # short ones
     attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
-    assert passed(ours, sent) == sent
+    assert received_datagrams(ours, sent) == sent
 
 
-class Counting:
+class DropCountingSocket:
     """Fake worker socket whose drop count is set by the test."""
 
     def __init__(self, sock: socket.socket) -> None:
@@ -490,7 +490,7 @@ def shedder() -> LoadShedder:
     return LoadShedder(OverloadRules(max_reject_rate=1.0), SALT)
 
 
-def press(shedder: LoadShedder) -> None:
+def overload(shedder: LoadShedder) -> None:
     """Overload the shedder until it drops most REGISTER refreshes without a response."""
     for number in range(100):
         shedder.decide_admission(KIND_REGISTER_REFRESH, 0)
@@ -502,26 +502,26 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     sent = [request(b"REGISTER", number) for number in range(50)]
     # left behind by a killed worker
     attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
-    counting, reading = Counting(ours), [[]]
+    counting, reading = DropCountingSocket(ours), [[]]
     counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
     log = RecordingLog()
     early = LoadSheddingSocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
     reading.append([counting])  # the worker serves from now on
     early.update_filters(100.0)
-    assert passed(ours, sent) == sent
+    assert received_datagrams(ours, sent) == sent
     counting.dropped = 7  # earlier drops
-    press(shedder)
+    overload(shedder)
     early.update_filters(100.05)  # too soon
-    assert passed(ours, sent) == sent
+    assert received_datagrams(ours, sent) == sent
     early.update_filters(100.2)
     below = int(shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction)
-    assert passed(ours, sent) == [data for data in sent if shedding_hash(data, SALT) >> 16 >= below]
+    assert received_datagrams(ours, sent) == [data for data in sent if shedding_hash(data, SALT) >> 16 >= below]
     counting.dropped += 50
     early.update_filters(100.3)
     assert counters.get(SHED_UNREAD) == shedder.shed_request_count == 50
     counting.dropped += 5
     early.remove_filters()
-    assert passed(ours, sent) == sent
+    assert received_datagrams(ours, sent) == sent
     assert counters.get(SHED_UNREAD) == 55
     counting.dropped += 5  # not filter drops: the buffer was full
     early.remove_filters()
@@ -542,12 +542,12 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     )
     counters, reading = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0), []
     early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
-    reading += [Counting(ours), Counting(ours)]
+    reading += [DropCountingSocket(ours), DropCountingSocket(ours)]
     for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
         early.update_filters(now)
         for counting in reading:
             counting.dropped += 3
-    assert passed(ours, sent) == [
+    assert received_datagrams(ours, sent) == [
         data for data in sent if shedding_hash(data, SALT) >> 16 >= 32_768
     ]
     reading.clear()  # other workers read them now
@@ -562,17 +562,17 @@ def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
     )
     counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
-        reading: Any = [Counting(first), Counting(ours)]
+        reading: Any = [DropCountingSocket(first), DropCountingSocket(ours)]
         early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
         for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.0)):
             early.update_filters(now)
-            found.append(passed(ours, sent))
+            found.append(received_datagrams(ours, sent))
     assert found == [[], sent]
 
 
 def test_socket_filter_does_not_close_descriptors(ours, shedder):
     counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
-    early = LoadSheddingSocketFilter(shedder, lambda: [Counting(ours)], counters, RecordingLog())  # type: ignore
+    early = LoadSheddingSocketFilter(shedder, lambda: [DropCountingSocket(ours)], counters, RecordingLog())  # type: ignore
     del early
     assert os.fstat(ours.fileno())
 

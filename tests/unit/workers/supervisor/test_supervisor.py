@@ -40,7 +40,7 @@ def system() -> Iterator[System]:
 
 def test_supervisor_heartbeat_is_in_milliseconds(world):
     assert world.run(world.later(60.0)) == 0
-    assert world.property.rows.beats[0] >= 160_000
+    assert world.property.rows.heartbeats[0] >= 160_000
 
 
 def test_awaited_children_are_forked_before_workers_and_others_after(world):
@@ -163,7 +163,7 @@ def test_an_unknown_child_is_ignored(world):
     assert world.machine.forks == 3
 
 
-def once(world: World, holder: Any, name: str, error: Exception, times: int = 1) -> None:
+def fail_once(world: World, holder: Any, name: str, error: Exception, times: int = 1) -> None:
     """Make a method raise `error` the next `times` times, then work normally."""
     whole, left = getattr(holder, name), [times]
 
@@ -190,7 +190,7 @@ def once(world: World, holder: Any, name: str, error: Exception, times: int = 1)
 )
 def test_fork_is_retried_after_any_error(world, error, said):
     def kill() -> None:
-        once(world, world.property, "open_stop_eventfd", error)
+        fail_once(world, world.property, "open_stop_eventfd", error)
         world.machine.end(world.pids[2], None, signal.SIGKILL)
 
     def wait() -> None:
@@ -203,7 +203,7 @@ def test_fork_is_retried_after_any_error(world, error, said):
 
 def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     def term() -> None:
-        once(world, world.property.systemd_notifier, "notify_stopping", MemoryError(), times=3)
+        fail_once(world, world.property.systemd_notifier, "notify_stopping", MemoryError(), times=3)
         world.machine.signals = [signal.SIGTERM]
 
     nothing = [lambda: None] * 3
@@ -222,7 +222,7 @@ def test_signal_is_handled_in_next_iteration_after_memory_error(world):
 @pytest.mark.parametrize("name", ["release_row", "counters"])
 def test_child_is_replaced_despite_error_while_recording_exit(world, name):
     def kill() -> None:
-        once(world, world.property.rows, name, MemoryError())
+        fail_once(world, world.property.rows, name, MemoryError())
         world.machine.end(world.pids[1], None, signal.SIGKILL)
 
     assert world.run(kill, world.all_up, world.all_up) == 0
@@ -231,7 +231,7 @@ def test_child_is_replaced_despite_error_while_recording_exit(world, name):
 
 
 def test_readiness_is_recorded_in_next_iteration_after_error(world):
-    once(world, world.property.log, "debug", MemoryError(), times=2)
+    fail_once(world, world.property.log, "debug", MemoryError(), times=2)
     world.machine.script = [world.all_up, *[lambda: None] * 2, world.term, world.all_end]
     assert world.supervisor.run() == 0
     assert sum(line.startswith("running ") for line in world.property.count_logged) == 1
@@ -245,7 +245,7 @@ def test_ready_notification_is_retried_after_error(world, name):
     manager = world.property.systemd_notifier
     manager.notify_ready = told.append  # type: ignore[method-assign]
     holder = {"notify_ready": manager, "count_aors_and_bindings": world.property.tables.location}
-    once(world, holder.get(name, world.property), name, MemoryError())
+    fail_once(world, holder.get(name, world.property), name, MemoryError())
     assert world.run(world.later(1.0)) == 0
     assert any(line.startswith("running ") for line in world.property.count_logged)
     assert told == ["running"]
@@ -253,7 +253,7 @@ def test_ready_notification_is_retried_after_error(world, name):
 
 def test_event_that_always_fails_is_dropped_without_blocking_others(world):
     def hang_up() -> None:
-        once(
+        fail_once(
             world,
             world.supervisor,
             "_on_signal",
@@ -263,7 +263,7 @@ def test_event_that_always_fails_is_dropped_without_blocking_others(world):
         world.machine.signals = [signal.SIGHUP]
 
     def end() -> None:
-        once(
+        fail_once(
             world,
             world.supervisor,
             "_on_child_exit",
@@ -313,7 +313,7 @@ def test_hang_timer_restarts_when_slow_child_becomes_ready(world):
 
 
 def test_error_closing_tables_does_not_prevent_exit(world):
-    once(world, world.property.tables, "close", MemoryError())
+    fail_once(world, world.property.tables, "close", MemoryError())
     assert world.run() == 0
     assert any(
         line.startswith("supervisor recovered from error") for line in world.property.count_logged
@@ -364,7 +364,7 @@ def test_dropped_log_lines_are_counted_at_once_and_reported_after_the_backlog(wo
     for dropped in (3, 4):
         sink.has_backlog, sink.dropped_lines = True, dropped
         world.supervisor._flush_log()
-    assert world.property.rows.counted[LOG_LINES_DROPPED] == 7
+    assert world.property.rows.counts[LOG_LINES_DROPPED] == 7
     assert logged == []
     sink.has_backlog = False
     world.supervisor._flush_log()

@@ -20,7 +20,7 @@ from workers.supervisor.resources import SupervisorResources, _open_socket_group
 from workers.supervisor.sockets import ReuseportSocketGroup
 from workers.supervisor.systemd import MAX_FDS_PER_MESSAGE, SystemdNotifier, take_systemd_fds
 
-Make = Callable[[dict[str, str]], SystemdNotifier]
+NotifierFactory = Callable[[dict[str, str]], SystemdNotifier]
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def listener(tmp_path: Path) -> Iterator[socket.socket]:
 
 
 @pytest.fixture
-def make() -> Iterator[Make]:
+def make() -> Iterator[NotifierFactory]:
     """Yield a factory that creates a `SystemdNotifier` from environment variables."""
     made: list[SystemdNotifier] = []
 

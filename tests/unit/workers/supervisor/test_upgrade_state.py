@@ -43,14 +43,14 @@ def command(version: str = "1") -> ProgramCommand:
     )
 
 
-def place(row: int, **values: Any) -> SavedChild:
+def saved_child(row: int, **values: Any) -> SavedChild:
     usual = {"role": "control", "index": 0, "row": row, "image": 1, "generation": 0, "number": 0}
     usual |= {"leaving": False, "pid": 100 + row, "stop_fd": -1, "ever_up": True}
     usual |= {"started_at": 1.0, "up_at": 2.0, "heartbeat_at": 3.0, "respawn_at": None}
     return SavedChild(**{**usual, "failures": (1.5,), **values})
 
 
-def form(**values: Any) -> UpgradeState:
+def build_state(**values: Any) -> UpgradeState:
     usual = {
         "form": upgrade_state.FORMAT_VERSION,
         "family": upgrade_state.IPC_VERSION,
@@ -66,7 +66,7 @@ def form(**values: Any) -> UpgradeState:
     usual |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
     serving = {"number": 1, "endpoints": ("127.0.0.1:5060",), "step": "serving", "version": 0}
     generations = (SavedWorkerGeneration(**serving, deadline=float("inf")),)
-    more = {"pipes": {"log": os.pipe()}, "children": (place(1),), "generations": generations}
+    more = {"pipes": {"log": os.pipe()}, "children": (saved_child(1),), "generations": generations}
     return UpgradeState(**{**usual, **more, **values})
 
 
@@ -78,7 +78,7 @@ def previous(area: int) -> PreviousProgram:
 
 def test_state_round_trips_through_file():
     before = previous(create_memfd(64))
-    given = form(before=before, backlog="a line\n" * 20_000)
+    given = build_state(before=before, backlog="a line\n" * 20_000)
     fd = upgrade_state.write_upgrade_state(given)
     found = upgrade_state.read_upgrade_state({UPGRADE_STATE_FD_ENV_VAR: str(fd)})
     assert found == given
@@ -91,7 +91,7 @@ def test_state_round_trips_through_file():
 
 
 def test_unknown_fields_of_other_version_are_ignored():
-    text = json.loads(form().to_json())
+    text = json.loads(build_state().to_json())
     text["new"] = {"a": 1}
     text["children"][0]["mood"] = "good"
     assert UpgradeState.model_validate_json(json.dumps(text)).children[0].pid == 101
@@ -111,7 +111,7 @@ def test_unknown_fields_of_other_version_are_ignored():
             "should be pipe",
         ),
         (lambda: {"sockets": {"127.0.0.1:1": (create_memfd(1),)}}, "should be socket"),
-        (lambda: {"children": (place(1, stop_fd=create_memfd(1)),)}, "should be anon"),
+        (lambda: {"children": (saved_child(1, stop_fd=create_memfd(1)),)}, "should be anon"),
         (lambda: {"streams": {"16": create_memfd(1)}}, "should be socket"),
         (lambda: {"own": previous(2**30)}, "should be / but is closed"),
         (lambda: {"files": dict.fromkeys("ab", create_memfd(1))}, "a file descriptor twice"),
@@ -119,11 +119,11 @@ def test_unknown_fields_of_other_version_are_ignored():
 )
 def test_incompatible_state_is_rejected(change, said):
     with pytest.raises(SipherdError, match=said):
-        form(**change()).check_compatibility()
+        build_state(**change()).check_compatibility()
 
 
 def test_state_with_fewer_counters_is_accepted():
-    form(counters=counters.COUNTER_NAMES[:-3]).check_compatibility()
+    build_state(counters=counters.COUNTER_NAMES[:-3]).check_compatibility()
 
 
 @pytest.mark.parametrize(
@@ -140,12 +140,12 @@ def test_unreadable_state_is_rejected(environment):
 
 
 def test_state_is_valid_for_one_process_only():
-    mine = {UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(form()))}
+    mine = {UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(build_state()))}
     assert upgrade_state.read_upgrade_state(mine).pid == os.getpid()
     with pytest.raises(SipherdError, match="belongs to another process"):
         upgrade_state.read_upgrade_state({**mine, DRY_RUN_ENV_VAR: "1"})
     parents = {
-        UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(form(pid=os.getppid()))),
+        UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(build_state(pid=os.getppid()))),
         DRY_RUN_ENV_VAR: "1",
     }
     assert upgrade_state.read_upgrade_state(parents).pid == os.getppid()
@@ -174,7 +174,7 @@ def test_program_record_contains_its_configuration_revision():
 
 def test_rollback_state_uses_format_of_previous_program():
     before = previous(create_memfd(64))
-    came = form(before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}})
+    came = build_state(before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}})
     now = came.model_copy(
         update={
             "counters": counters.COUNTER_NAMES,
@@ -182,7 +182,7 @@ def test_rollback_state_uses_format_of_previous_program():
             "image": 3,
             "events": {**came.eventfds, "further": (os.eventfd(0),)},
             "streams": {"16": 9},
-            "children": (place(1, pid=7), place(2, role="further")),
+            "children": (saved_child(1, pid=7), saved_child(2, role="further")),
         }
     )
     back = upgrade_state.build_rollback_state(now, came, "version 2: too bad")
@@ -252,7 +252,7 @@ def test_next_program_starts_at_normal_priority():
             program = ProgramCommand(
                 executable="/bin/sh", arguments=("-c", "nice"), path="", version="2"
             )
-            upgrade_state.exec_with_state(program, form(nice=nice), {})
+            upgrade_state.exec_with_state(program, build_state(nice=nice), {})
         finally:
             os._exit(1)
     assert os.read(said, 99) == b"%d\n" % nice
@@ -270,7 +270,7 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
         assert all(map(os.get_inheritable, (int(variables[UPGRADE_STATE_FD_ENV_VAR]), *fds)))
         raise FileNotFoundError
 
-    state, ahead = form(nice=priority.current_nice()), []
+    state, ahead = build_state(nice=priority.current_nice()), []
     fds = [*chain(*state.fds_to_keep_open().values())]
     monkeypatch.setenv("PYTHONPATH", "/opt/a")
     monkeypatch.setattr(os, "execve", execve)
@@ -378,14 +378,14 @@ def test_enabling_wrong_password_bans_alone_requires_restart():
 
 
 def test_new_process_roles_get_rows_after_inherited_ones():
-    kept = (place(1), place(2, role="storage"), place(16, role="udp worker", generation=1))
+    kept = (saved_child(1), saved_child(2, role="storage"), saved_child(16, role="udp worker", generation=1))
     specs = [
         ChildSpec("control", int),
         ChildSpec("tracer", int, count=2),
         ChildSpec("udp worker", int, reads_sip_udp_sockets=True),
         ChildSpec("storage", int),
     ]
-    family = adopt_inherited_children(form(children=kept), specs)
+    family = adopt_inherited_children(build_state(children=kept), specs)
     assert [(slot.role, slot.index, slot.row, slot.pid) for slot in family.slots] == [
         ("control", 0, 1, 101),
         ("storage", 0, 2, 102),
@@ -404,4 +404,4 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         (Endpoint("127.0.0.1", 5060),),
     )
     with pytest.raises(SipherdError, match="this version has no storage"):
-        adopt_inherited_children(form(children=kept), specs[:-1])
+        adopt_inherited_children(build_state(children=kept), specs[:-1])

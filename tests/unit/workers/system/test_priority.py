@@ -18,7 +18,7 @@ from workers.system import memory, priority
 from workers.udp import process as udp
 
 
-def may_go_ahead() -> bool:
+def can_raise_priority() -> bool:
     """Return True if the system allows raising a process's priority."""
     expected = max(priority.MIN_NICE, priority.current_nice() - 1)
 
@@ -64,7 +64,7 @@ def test_memory_limit_follows_section_setting(child, module, section):
 
 
 def test_idle_scheduling_can_be_set_and_reverted():
-    if not may_go_ahead():
+    if not can_raise_priority():
         pytest.skip("needs CAP_SYS_NICE")
     nice = priority.INITIAL_NICE  # the level that raise_priority() starts from
 
@@ -94,7 +94,7 @@ def test_restoring_priority_of_exited_process_is_harmless():
 @pytest.mark.parametrize(("given", "wanted"), [(0, -10), (15, 5), (-15, -20)])
 def test_raising_priority_is_idempotent(given, wanted, monkeypatch):
     monkeypatch.setattr(priority, "INITIAL_NICE", given)
-    if not may_go_ahead():
+    if not can_raise_priority():
         pytest.skip("needs CAP_SYS_NICE")
     with forked_process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
         assert os.getpriority(os.PRIO_PROCESS, pid) == wanted

@@ -258,19 +258,19 @@ def test_kit_registers_contacts_and_reports_misuse(kit):
         kit('[gateways.a.members]\nn = { uri = "sip:n" }\n').gateway("n", calls=1)
 
 
-def saying(words: str, before: str = "pass") -> str:
+def policy_replying(words: str, before: str = "pass") -> str:
     """Return a policy whose reason phrase is the value of the expression `words`."""
     return f"async def on_request(request):\n    {before}\n    request.reply(299, str({words}))\n"
 
 
-def said(kit: PolicyKit, user: str = "bob", **more) -> str:
+def reason_phrase(kit: PolicyKit, user: str = "bob", **more) -> str:
     return kit.request("MESSAGE", f"sip:{user}@office.example", **more)[-1].line[4:]
 
 
 def test_a_realm_may_have_a_comma(kit):
-    policy = saying("'in'", "if not await request.authorize(): return")
+    policy = policy_replying("'in'", "if not await request.authorize(): return")
     harness = kit('[auth]\nenabled = true\nrealm = "A, Inc."\n', policy, users={"alice": "x"})
-    assert said(harness, caller="sip:alice@office.example", password="x") == "in"
+    assert reason_phrase(harness, caller="sip:alice@office.example", password="x") == "in"
 
 
 def test_domains_argument_overrides_config_file(kit):
@@ -282,7 +282,7 @@ def test_domains_argument_overrides_config_file(kit):
 def test_given_header_replaces_default_single_value_header(kit):
     harness = kit()
     harness.register("sip:bob@office.example", "sip:bob@192.0.2.2")
-    assert said(harness, headers={"max-forwards": "0"}) == "Too Many Hops"
+    assert reason_phrase(harness, headers={"max-forwards": "0"}) == "Too Many Hops"
     given = {"From": '"A" <sip:a@office.example>;tag=1', "Call-ID": "mine", "CSeq": "9 MESSAGE"}
     (sent,) = harness.request("MESSAGE", "sip:bob@office.example", headers=given)
     assert {name: sent.header(name) for name in given} == given
@@ -290,12 +290,12 @@ def test_given_header_replaces_default_single_value_header(kit):
 
 
 def test_policy_counters_must_be_declared_only_with_config_file(kit, tmp_path):
-    policy = saying("'counted'", "request.count('abroad', 2)")
+    policy = policy_replying("'counted'", "request.count('abroad', 2)")
     declared = kit('[metrics]\ncounters = ["abroad"]\n', policy)
     for harness in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
         for count in (0, 2, 4):
-            assert (harness.count("policy:abroad"), said(harness)) == (count, "counted")
-    assert said(kit("", policy)) != "counted"
+            assert (harness.count("policy:abroad"), reason_phrase(harness)) == (count, "counted")
+    assert reason_phrase(kit("", policy)) != "counted"
 
 
 def test_kit_supports_many_large_gateways(kit):
@@ -359,7 +359,7 @@ def test_kit_arguments_override_config_file(kit, tmp_path):
     for up, host in ((None, b"192.0.2.51"), (False, b"192.0.2.53"), (True, b"192.0.2.51")):
         harness.gateway("b", up=up)
         assert harness.request("INVITE", "sip:1@office.example")[-1].to.host == host
-    harness = kit("", saying("(request.is_for_us, request.gateway.name)"), gateways=sets)
+    harness = kit("", policy_replying("(request.is_for_us, request.gateway.name)"), gateways=sets)
     (answer,) = harness.request("MESSAGE", "sip:1@we.example", source="192.0.2.53:5060")
     assert answer.line == "299 (True, 'c')"
 
@@ -368,7 +368,7 @@ def test_kit_arguments_override_config_file(kit, tmp_path):
     ("seconds", "host", "is_good"), [(8, 1, True), (99, 1, False), (0, 2, False)]
 )
 def test_nonce_lifetime_and_source_binding_follow_settings(kit, seconds, host, is_good):
-    policy = saying("'in'", "if not await request.authorize(): return")
+    policy = policy_replying("'in'", "if not await request.authorize(): return")
     harness = kit("[auth]\nenabled = true\nnonce_lifetime = 10\nbind_source = true\n", policy)
     harness.users.passwords["alice"] = "x"
     asked, caller = ("MESSAGE", "sip:bob@office.example"), "sip:alice@office.example"
@@ -376,26 +376,26 @@ def test_nonce_lifetime_and_source_binding_follow_settings(kit, seconds, host, i
     harness.advance(seconds)
     for count in (1, 2):
         login = dict([credentials(challenge.message, *asked, "alice", "x", count).split(": ", 1)])
-        found = said(harness, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
+        found = reason_phrase(harness, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
         assert (found == "in") == is_good
 
 
 def test_kit_sends_credentials_only_when_challenged_on_same_listener(kit):
-    policy = saying("'in'", "if not await request.authorize(): return")
+    policy = policy_replying("'in'", "if not await request.authorize(): return")
     two = {"listeners": ["10.0.0.5:5060", "10.0.1.5:5060"], "users": {}}
     asked = {"caller": "sip:alice@office.example", "password": "x", "listener": 1}
     (answer,) = kit("", policy, **two).request("MESSAGE", "sip:office.example", **asked)
     assert (answer.message.status, answer.listener) == (407, 1)
     harness = kit("", "async def on_request(request):\n    request.reply(407, 'No')\n", **two)
-    assert said(harness, **asked) == "No"
+    assert reason_phrase(harness, **asked) == "No"
 
 
 def test_policy_sees_addresses_bans_and_database_of_kit(kit):
     seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, failure)"
-    policy = saying(seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure")
+    policy = policy_replying(seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure")
     harness = kit("[flood]\nenabled = true\n", policy)
     harness.add_address(2, "192.0.2.0/24", info="trunk")
-    assert said(harness) == "(True, 'trunk', 'the database has refused the statement')"
+    assert reason_phrase(harness) == "(True, 'trunk', 'the database has refused the statement')"
     assert harness.database.asked == [("SELECT :a FROM t", {"a": 1})]
 
 
@@ -421,12 +421,12 @@ def test_in_dialog_request_uses_reversed_record_route(kit):
 
 def test_policy_table_expires_by_kit_clock(kit, tmp_path):
     keep = "if request.uri.user != b'old': request.table('t').set(request.uri.user, 1, 0.7)"
-    two = saying("(request.table('t').get('a'), request.table('u').get('a'))", keep)
+    two = policy_replying("(request.table('t').get('a'), request.table('u').get('a'))", keep)
     declared = kit("[tables.u]\n[tables.t]\n", two)
     for harness in (declared, PolicyKit(tmp_path / "routing.py", domains=["office.example"])):
-        assert said(harness, "a") == "(1, None)"
+        assert reason_phrase(harness, "a") == "(1, None)"
         harness.advance(0.8)
-        assert said(harness, "old") == "(None, None)"
+        assert reason_phrase(harness, "old") == "(None, None)"
 
 
 def test_as_datagram_converts_line_ends_to_crlf():

@@ -37,7 +37,7 @@ KILL_COUNT = 50
 ROUND = 20  # calls that end between two crashes
 
 
-class Place:
+class EndedCalls:
     """Dialog table of ended calls, with a CDR file."""
 
     def __init__(self, directory: Path) -> None:
@@ -47,17 +47,17 @@ class Place:
         )
         self.slots = ProcessTable.create(None, 4, counters.COUNTER_COUNT)
         self.path = directory / "cdr.jsonl"
-        self.made = 0
+        self.call_count = 0
         self.errors: list[str] = []
 
     def end_calls(self, count: int) -> None:
         for _ in range(count):
-            self.made += 1
+            self.call_count += 1
             record = DialogRecord(
-                key=dialog_key(b"call-%d" % self.made, b"tag"),
+                key=dialog_key(b"call-%d" % self.call_count, b"tag"),
                 node=1,
                 dialog_id_epoch=5,
-                dialog_id_number=self.made,
+                dialog_id_number=self.call_count,
                 state=DialogState.DELETED,
                 created_ms=(NOW - 60) * 1000,
                 ended_ms=(NOW - 50) * 1000,
@@ -69,20 +69,20 @@ class Place:
                 record.key, 0, payload, NOW - 1, dialog_gauge_increment(DialogState.DELETED)
             )
 
-    def lifetimes(self) -> DialogExpirySweep:
+    def new_sweep(self) -> DialogExpirySweep:
         tally = self.slots.counters(0)
         store = DialogStore(
             self.table, self.profiles, DialogTrackingSettings(), HybridClock(), tally
         )
         store.set_time(NOW * 1000)
-        log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.say)
+        log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.log)
         tables = SimpleNamespace(process_table=self.slots)
         child: Any = SimpleNamespace(
             tables=tables, process_row=0, log=log, heartbeat_and_yield=lambda: None
         )
         return DialogExpirySweep(child, DialogTracker(store), CdrFile(self.path))
 
-    def say(self, event: str, **_: object) -> None:
+    def log(self, event: str, **_: object) -> None:
         self.errors.append(event)
 
     def written(self) -> Counter[str]:
@@ -97,12 +97,12 @@ class Place:
         )
 
     def all_dids(self) -> list[str]:
-        return [f"1.5.{number:x}" for number in range(1, self.made + 1)]
+        return [f"1.5.{number:x}" for number in range(1, self.call_count + 1)]
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    made = Place(tmp_path)
+def place(tmp_path: Path) -> Iterator[EndedCalls]:
+    made = EndedCalls(tmp_path)
     yield made
     made.table.close()
 
@@ -142,7 +142,7 @@ def test_each_cdr_is_written_once_despite_crashes(place):
             if in_file:
                 cdr_file.os = DyingOs(in_file)  # type: ignore[attr-defined]
             arm_crash(store)
-            place.lifetimes().process_due_dialogs()
+            place.new_sweep().process_due_dialogs()
             arm_crash(0)
 
         in_file = chance.choice((0, 0, 1, 2, 3))
@@ -153,7 +153,7 @@ def test_each_cdr_is_written_once_despite_crashes(place):
         if deaths == next_rename and place.path.exists():
             next_rename += KILL_COUNT // 3
             place.path.rename(place.path.with_name(f"cdr.jsonl.{deaths}"))
-    heir = place.lifetimes()
+    heir = place.new_sweep()
     heir.process_due_dialogs()
     # not `count_commit_error`, because a stripe is only recounted when next locked
     assert heir.process_due_dialogs() == 0
@@ -164,7 +164,7 @@ def test_each_cdr_is_written_once_despite_crashes(place):
 def test_a_full_disk_keeps_the_dialogs(place):
     place.end_calls(3)
     place.path = Path("/dev/full")
-    lifetimes = place.lifetimes()
+    lifetimes = place.new_sweep()
     lifetimes.process_due_dialogs()
     lifetimes.process_due_dialogs()  # no immediate retry
     assert place.table.count == 3
@@ -175,7 +175,7 @@ def test_a_full_disk_keeps_the_dialogs(place):
 def test_cdrs_are_written_once_file_becomes_writable(place):
     place.end_calls(3)
     place.path = place.path.parent / "not yet" / "cdr.jsonl"
-    lifetimes = place.lifetimes()
+    lifetimes = place.new_sweep()
     lifetimes.process_due_dialogs()
     assert place.table.count == 3
     place.path.parent.mkdir()

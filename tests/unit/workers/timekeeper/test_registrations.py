@@ -38,7 +38,7 @@ WALL = 1_700_000_000
 NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
 
 
-def described(**member: object) -> GatewaySetsByName:
+def gateway_sets(**member: object) -> GatewaySetsByName:
     members = {"north": NORTH | member} if member != {"gone": True} else {}
     return build_gateway_set_definitions(
         {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
@@ -52,18 +52,18 @@ class RegistrationHarness:
         self.table = child.tables.gateways
         self.row = self.table.find_or_allocate_row(b"north", WALL)
         self.registrations = OutboundRegisterScheduler(child)
-        self.said: list[GatewayRegistration] = []
+        self.requests: list[GatewayRegistration] = []
         self.wall = WALL
-        self.is_heard = True
+        self.worker_accepts = True
 
-    def look(
+    def tick(
         self, groups: GatewaySetsByName, seconds: int = 1, acts: bool = True
     ) -> list[tuple[str, int]]:
         """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
         self.wall += seconds
-        self.said.clear()
+        self.requests.clear()
         self.registrations.start_due_registrations(groups, acts, self.wall)
-        return [(each.entry.aor, each.entry.register) for each in self.said]
+        return [(each.entry.aor, each.entry.register) for each in self.requests]
 
     def registered(self, seconds: int) -> None:
         self.table.write_u32(self.row, REGISTRATION_STATE_FIELD, STATE_REGISTERED)
@@ -77,9 +77,9 @@ def make(
     keepers: list[RegistrationHarness] = []
 
     def send(_child: ChildProcessContext, _call_id: bytes, _message: int, data: bytes) -> bool:
-        if keepers[-1].is_heard:
-            keepers[-1].said.append(GatewayRegistration.decode(data))
-        return keepers[-1].is_heard
+        if keepers[-1].worker_accepts:
+            keepers[-1].requests.append(GatewayRegistration.decode(data))
+        return keepers[-1].worker_accepts
 
     def made() -> RegistrationHarness:
         keepers.append(RegistrationHarness(child))
@@ -93,99 +93,99 @@ def make(
 def timekeeper(make: Callable[[], RegistrationHarness]) -> RegistrationHarness:
     """Return a keeper whose trunk is registered for 300 seconds."""
     timekeeper = make()
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
-    assert timekeeper.said[0].entry.registrar == "sip:192.0.2.50"
+    assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
+    assert timekeeper.requests[0].entry.registrar == "sip:192.0.2.50"
     assert timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_REGISTERING
     timekeeper.registered(300)
     return timekeeper
 
 
 def test_registration_is_refreshed_before_expiry(timekeeper: RegistrationHarness) -> None:
-    first = timekeeper.said[0]
-    assert timekeeper.look(described(), 260) == []
-    assert timekeeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
-    assert timekeeper.said[0].cseq == first.cseq + CSEQS_RESERVED_PER_REGISTRATION, (
+    first = timekeeper.requests[0]
+    assert timekeeper.tick(gateway_sets(), 260) == []
+    assert timekeeper.tick(gateway_sets(), 20) == [("sip:us@192.0.2.50", 300)]
+    assert timekeeper.requests[0].cseq == first.cseq + CSEQS_RESERVED_PER_REGISTRATION, (
         "each REGISTER may be challenged"
     )
-    assert timekeeper.said[0].attempt == 1, "no attempt has failed"
+    assert timekeeper.requests[0].attempt == 1, "no attempt has failed"
     timekeeper.registered(2)
-    assert timekeeper.look(described(), 0) == [], "half of its lifetime is left"
+    assert timekeeper.tick(gateway_sets(), 0) == [], "half of its lifetime is left"
 
 
 def test_registration_is_optional_and_uses_configured_registrar(
     make: Callable[[], RegistrationHarness],
 ) -> None:
     timekeeper = make()
-    assert timekeeper.look(described(register_seconds=0)) == []
-    timekeeper.look(described(registrar="sip:192.0.2.60"))
-    entry = timekeeper.said[0].entry
+    assert timekeeper.tick(gateway_sets(register_seconds=0)) == []
+    timekeeper.tick(gateway_sets(registrar="sip:192.0.2.60"))
+    entry = timekeeper.requests[0].entry
     assert (entry.registrar, entry.uri) == ("sip:192.0.2.60", "sip:192.0.2.50")
 
 
 def test_short_registration_is_refreshed_two_seconds_before_expiry(
     timekeeper: RegistrationHarness,
 ) -> None:
-    timekeeper.look(described(), 270)
+    timekeeper.tick(gateway_sets(), 270)
     timekeeper.registered(10)
-    assert timekeeper.look(described(), 7) == []
-    assert timekeeper.look(described(), 1) == [("sip:us@192.0.2.50", 300)]
+    assert timekeeper.tick(gateway_sets(), 7) == []
+    assert timekeeper.tick(gateway_sets(), 1) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_failed_registration_is_retried_with_attempt_count(timekeeper: RegistrationHarness) -> None:
     for attempt in (2, 3):
         timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
-        assert timekeeper.look(described(), 59) == []
-        assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
-        assert timekeeper.said[0].attempt == attempt
+        assert timekeeper.tick(gateway_sets(), 59) == []
+        assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
+        assert timekeeper.requests[0].attempt == attempt
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
-    timekeeper.look(described(password="y"))
-    assert timekeeper.said[0].attempt == 1, "new credentials reset the attempt count"
+    timekeeper.tick(gateway_sets(password="y"))
+    assert timekeeper.requests[0].attempt == 1, "new credentials reset the attempt count"
 
 
 def test_registration_without_result_is_retried_after_timeout(
     make: Callable[[], RegistrationHarness],
 ) -> None:
     timekeeper = make()
-    assert len(timekeeper.look(described())) == 1
+    assert len(timekeeper.tick(gateway_sets())) == 1
     timekeeper.table.write_u64(timekeeper.row, REGISTERED_AT_FIELD, timekeeper.wall)
-    assert timekeeper.look(described(), 79) == []
-    assert len(timekeeper.look(described())) == 1
+    assert timekeeper.tick(gateway_sets(), 79) == []
+    assert len(timekeeper.tick(gateway_sets())) == 1
 
 
 def test_request_is_repeated_if_worker_did_not_accept_it(
     make: Callable[[], RegistrationHarness],
 ) -> None:
     timekeeper = make()
-    timekeeper.is_heard = False
-    assert timekeeper.look(described()) == []
+    timekeeper.worker_accepts = False
+    assert timekeeper.tick(gateway_sets()) == []
     assert (
         timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
     )
-    timekeeper.is_heard = True
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+    timekeeper.worker_accepts = True
+    assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_backup_node_neither_registers_nor_unregisters(timekeeper: RegistrationHarness) -> None:
-    assert timekeeper.look(described(), acts=False) == []
+    assert timekeeper.tick(gateway_sets(), acts=False) == []
     assert (
         timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
     )
-    assert timekeeper.look(described(gone=True), acts=False) == []
+    assert timekeeper.tick(gateway_sets(gone=True), acts=False) == []
 
 
 def test_trunk_sharing_tag_selects_registering_node(
     child: ChildProcessContext, make: Callable[[], RegistrationHarness]
 ) -> None:
     page = child.tables.cluster = SharedClusterState.create(None, 1, ("trunks",))
-    timekeeper, groups = make(), described()
+    timekeeper, groups = make(), gateway_sets()
     members = groups["trunk"].members
     members[:] = [member._replace(tag="elsewhere") for member in members]
-    assert len(timekeeper.look(groups, acts=True)) == 1, "an unknown tag is ignored"
+    assert len(timekeeper.tick(groups, acts=True)) == 1, "an unknown tag is ignored"
     members[:] = [member._replace(tag="trunks") for member in members]
-    assert timekeeper.look(groups, acts=True) == []
+    assert timekeeper.tick(groups, acts=True) == []
     page.set_sharing_tag_state(b"trunks", 1, active=True)
-    assert len(timekeeper.look(groups, acts=False)) == 1
-    assert len(timekeeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, (
+    assert len(timekeeper.tick(groups, acts=False)) == 1
+    assert len(timekeeper.tick(gateway_sets(uri="sip:192.0.2.51"), acts=True)) == 2, (
         "a trunk without a tag is registered by the active node"
     )
 
@@ -198,16 +198,16 @@ def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHa
     )
     for name in [*members][1:]:  # the first has no row yet
         timekeeper.table.find_or_allocate_row(name.encode(), WALL)
-    assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0]
+    assert [len(timekeeper.tick(many)) for _ in range(3)] == [50, 9, 0]
     for row in (timekeeper.table.find_row(name.encode()) for name in [*members][1:]):
         (
             timekeeper.table.write_u32(row, REGISTRATION_STATE_FIELD, STATE_REGISTERED),
             timekeeper.table.write_u32(row, IS_DISABLED_FIELD, 1),
         )
-    assert [len(timekeeper.look(many)) for _ in range(3)] == [50, 9, 0], (
+    assert [len(timekeeper.tick(many)) for _ in range(3)] == [50, 9, 0], (
         "unregistering is batched too"
     )
-    assert len(timekeeper.look(described(gone=True))) == 59, (
+    assert len(timekeeper.tick(gateway_sets(gone=True))) == 59, (
         "trunks that a reload removes are all unregistered at once"
     )
 
@@ -215,24 +215,24 @@ def test_many_trunks_are_registered_in_batches(make: Callable[[], RegistrationHa
 def test_changed_provider_unregisters_old_and_registers_new(
     timekeeper: RegistrationHarness,
 ) -> None:
-    other, before = described(uri="sip:198.51.100.7"), timekeeper.said[0].cseq
-    assert timekeeper.look(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
-    assert timekeeper.said[0].entry.uri == "sip:192.0.2.50"
-    assert before < timekeeper.said[0].cseq < timekeeper.said[1].cseq
-    assert timekeeper.look(other) == []
+    other, before = gateway_sets(uri="sip:198.51.100.7"), timekeeper.requests[0].cseq
+    assert timekeeper.tick(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
+    assert timekeeper.requests[0].entry.uri == "sip:192.0.2.50"
+    assert before < timekeeper.requests[0].cseq < timekeeper.requests[1].cseq
+    assert timekeeper.tick(other) == []
 
 
 def test_unchanged_account_stays_registered(timekeeper: RegistrationHarness) -> None:
-    assert timekeeper.look(described(calls=7, weight=2)) == []
+    assert timekeeper.tick(gateway_sets(calls=7, weight=2)) == []
 
 
 def test_new_password_is_tried_as_soon_as_worker_accepts_request(
     timekeeper: RegistrationHarness,
 ) -> None:
-    timekeeper.is_heard = False
-    timekeeper.look(described(password="y"))
-    timekeeper.is_heard = True
-    assert timekeeper.look(described(password="y")) == [("sip:us@192.0.2.50", 300)]
+    timekeeper.worker_accepts = False
+    timekeeper.tick(gateway_sets(password="y"))
+    timekeeper.worker_accepts = True
+    assert timekeeper.tick(gateway_sets(password="y")) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_changed_provider_is_detected_after_restart(
@@ -243,29 +243,29 @@ def test_changed_provider_is_detected_after_restart(
     """A new Call-ID is used, because the CSeq numbers may have been lost."""
     timekeeper.registered(300)
     child.tables.process_table.claim_row(0, 1, "supervisor", 2_000)
-    assert make().look(described()) == []
+    assert make().tick(gateway_sets()) == []
     later = make()
-    assert later.look(described(uri="sip:198.51.100.7")) == [("sip:us@198.51.100.7", 300)]
-    assert later.said[0].call_id != timekeeper.said[0].call_id
+    assert later.tick(gateway_sets(uri="sip:198.51.100.7")) == [("sip:us@198.51.100.7", 300)]
+    assert later.requests[0].call_id != timekeeper.requests[0].call_id
 
 
 def test_disabled_trunk_is_unregistered_and_registered_when_enabled(
     timekeeper: RegistrationHarness,
 ) -> None:
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
+    assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 0)]
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 0)
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)], (
+    assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)], (
         "although the unregistration is still pending"
     )
     timekeeper.registered(300)
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 0)]
-    assert timekeeper.look(described()) == []
+    assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 0)]
+    assert timekeeper.tick(gateway_sets()) == []
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
-    assert timekeeper.look(described(), 1_000) == []
+    assert timekeeper.tick(gateway_sets(), 1_000) == []
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 0)
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+    assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_unregistering_stops_once_registration_has_expired(
@@ -274,7 +274,7 @@ def test_unregistering_stops_once_registration_has_expired(
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     later = make()  # after a crash
     later.wall = timekeeper.wall
-    said = [later.look(described(), 100) for _ in range(4)]
+    said = [later.tick(gateway_sets(), 100) for _ in range(4)]
     assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
     assert (
         timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
@@ -284,18 +284,18 @@ def test_unregistering_stops_once_registration_has_expired(
 def test_failed_unregister_is_retried(timekeeper: RegistrationHarness) -> None:
     """Whatever the current settings, it is retried after a minute, or later without a result."""
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
-    other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
-    assert [timekeeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
+    other, left = gateway_sets(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
+    assert [timekeeper.tick(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_REGISTRAR_ERROR)
-    assert [timekeeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
+    assert [timekeeper.tick(other, seconds) for seconds in (59, 1)] == [[], left]
     timekeeper.table.write_u32(timekeeper.row, REGISTRATION_STATE_FIELD, STATE_NOT_REGISTERED)
-    assert timekeeper.look(other, 80) == [], "the unregistration has succeeded"
+    assert timekeeper.tick(other, 80) == [], "the unregistration has succeeded"
 
 
 def test_removed_trunk_is_unregistered(timekeeper: RegistrationHarness) -> None:
-    assert timekeeper.look(described(gone=True)) == [("sip:us@192.0.2.50", 0)]
-    assert timekeeper.look(described(gone=True)) == []
-    assert timekeeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+    assert timekeeper.tick(gateway_sets(gone=True)) == [("sip:us@192.0.2.50", 0)]
+    assert timekeeper.tick(gateway_sets(gone=True)) == []
+    assert timekeeper.tick(gateway_sets()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_first_table_row_works_and_each_node_has_own_call_id(
@@ -306,9 +306,9 @@ def test_first_table_row_works_and_each_node_has_own_call_id(
         child.config = with_setting(child.config, "node", "id", node)
         child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
         timekeeper = make()
-        said = [timekeeper.look(described(**how)) for how in ({}, {"gone": True}, {})]
+        said = [timekeeper.tick(gateway_sets(**how)) for how in ({}, {"gone": True}, {})]
         assert [seconds for ((_, seconds),) in said] == [300, 0, 300]
-        call_ids.add(timekeeper.said[0].call_id)
+        call_ids.add(timekeeper.requests[0].call_id)
     assert len(call_ids) == 2
 
 
@@ -321,9 +321,9 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         ({"aor": "sip:a.b"}, {"registrar": "sip:a.b"}),
         ({}, {"aor": "sip:us@192.0.2.50", "registrar": ""}),
     ):
-        (entry,) = described(**given)["trunk"].members
+        (entry,) = gateway_sets(**given)["trunk"].members
         assert {name: getattr(entry, name) for name in expected} == expected
-    (entry,) = described(username="")["trunk"].members
+    (entry,) = gateway_sets(username="")["trunk"].members
     assert carrier_account_settings(entry) == {}, (
         "without a username, the table's account fields apply"
     )

@@ -363,8 +363,8 @@ def test_locked_binding_is_counted_and_expired_in_next_sweep(child, monkeypatch)
 # -- System load and socket receive queues --------------------------------------------------------
 
 
-STAT = "cpu  100 5 20 800 50 1 2 3 7 9\ncpu0 1 1 1 1\n"
-UDP = """   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid
+PROC_STAT = "cpu  100 5 20 800 50 1 2 3 7 9\ncpu0 1 1 1 1\n"
+PROC_NET_UDP = """   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid
   412: 0100007F:13C4 00000000:0000 07 00000000:00001A00 00:00000000 00000000     0
   413: 0100007F:13C4 00000000:0000 07 00000000:00000100 00:00000000 00000000     0
   414: 0200007F:13C4 00000000:0000 07 00000000:00000500 00:00000000 00000000     0
@@ -373,7 +373,7 @@ UDP = """   sl  local_address rem_address   st tx_queue rx_queue tr tm->when ret
 
 
 def test_cpu_ticks_are_parsed_from_proc_stat():
-    assert parse_cpu_ticks(STAT) == CpuTicks(131, 981)
+    assert parse_cpu_ticks(PROC_STAT) == CpuTicks(131, 981)
     assert parse_cpu_ticks("") == parse_cpu_ticks("cpu 1 2 3 4") == CpuTicks(0, 0)
 
 
@@ -387,7 +387,7 @@ def test_queues_are_found_by_the_address_they_are_bound_to():
     v4 = format_proc_net_address(Endpoint("127.0.0.1", 5060))
     assert v4 == "0100007F:13C4"
     assert format_proc_net_address(Endpoint("::1", 5060)) == f"{'0' * 24}01000000:13C4"
-    assert receive_queue_bytes(UDP, {v4}) == 0x1B00
+    assert receive_queue_bytes(PROC_NET_UDP, {v4}) == 0x1B00
     assert receive_queue_bytes("", {v4}) == 0
     assert read_proc_file(Path("/proc/nothing")) == "", "as on a machine without IPv6"
 
@@ -411,7 +411,7 @@ def test_network_pipe_sees_queue_of_real_socket(child):
 
 
 def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
-    (queues := tmp_path / "udp").write_text(UDP)
+    (queues := tmp_path / "udp").write_text(PROC_NET_UDP)
     monkeypatch.setattr("workers.timekeeper.load.PROC_NET_UDP_FILES", (queues, queues))
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
     child.config = child.config.model_copy(update={"listen": listen})

@@ -38,7 +38,7 @@ from workers.timekeeper.webhook import (
 
 NOW_MS = 1_700_000_000_000
 ALICE, BOB = b"4930111@example.com", b"4930222@example.com"
-PAGE = Path(__file__).parents[4] / "docs" / "webhook.md"
+MANUAL_PAGE = Path(__file__).parents[4] / "docs" / "webhook.md"
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_each_kind_has_the_fields_that_the_manual_names(timekeeper):
         )
     found = {each["type"]: each for each in webhook_events(timekeeper)}
     assert {*found, "call_started", "call_ended"} == {*WEBHOOK_EVENT_NAMES}
-    rows = [line for line in PAGE.read_text().splitlines() if line.startswith("| `")]
+    rows = [line for line in MANUAL_PAGE.read_text().splitlines() if line.startswith("| `")]
     for name, event in found.items():
         like = "registered" if name in ("moved", "unregistered", "expired") else name
         (row,) = (row for row in rows if f"`{like}`" in row.split("|")[1])
@@ -160,14 +160,14 @@ def test_flood_of_rejections_evicts_no_other_events(child, timekeeper):
     assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 2
 
 
-NOTED = {"colour": "green", "size": "small"}
+VARIABLES = {"colour": "green", "size": "small"}
 
 
 @pytest.fixture
 def calls(child, config, log, tmp_path):
     """Yield a server that tracks dialogs and writes two variables into each CDR."""
     (directory := tmp_path / "calls").mkdir()
-    dialog = {"enabled": True, "cdr_file": str(directory / "cdr"), "cdr_variables": [*NOTED]}
+    dialog = {"enabled": True, "cdr_file": str(directory / "cdr"), "cdr_variables": [*VARIABLES]}
     dialog["capacity"] = 100
     child.config = Config.model_validate(
         {
@@ -198,7 +198,7 @@ class Node:
             call.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
         return call
 
-    def told(self):
+    def queued_events(self):
         """Return the type and time offset of each queued event."""
         return [
             (event["type"], event["time"] * 1_000 - NOW_MS)
@@ -220,22 +220,22 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
     call.set_variable(b"size", b"small")
     call.set_variable(b"shape", b"round")
     node.timekeeper.report_answered_calls(1.0, NOW_MS + 1_000)
-    assert node.told() == []
+    assert node.queued_events() == []
     call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     for turn in range(2, 5):
         node.timekeeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
         call.on_in_dialog_request(in_dialog_request(b"INFO", turn))
     (started,) = webhook_events(node.history)
     assert started["type"] == "call_started"
-    assert started["data"]["variables"] == NOTED
+    assert started["data"]["variables"] == VARIABLES
     node.tracker.store.set_time(NOW_MS + 9_000)
     call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.timekeeper.tick(100.0, NOW_MS + 100_000)
     node.timekeeper.report_answered_calls(101.0, NOW_MS + 101_000)
-    assert node.told() == [("call_started", 0), ("call_ended", 9_000)]
-    assert webhook_events(node.history)[1]["data"]["variables"] == NOTED
+    assert node.queued_events() == [("call_started", 0), ("call_ended", 9_000)]
+    assert webhook_events(node.history)[1]["data"]["variables"] == VARIABLES
     record = json.loads(calls.config.dialog.cdr_file.read_text())
-    assert (record["call_id"], record["variables"]) == ("call-1", NOTED)
+    assert (record["call_id"], record["variables"]) == ("call-1", VARIABLES)
 
 
 @pytest.mark.parametrize(
@@ -275,7 +275,7 @@ def test_short_call_is_kept_until_its_events_are_queued(
     # it may be noted after that
     node.history.webhook.outbox.processed_until_ms = NOW_MS + looked_ms
     node.timekeeper.tick(20.0, NOW_MS + 20_000)
-    assert (node.told(), node.tracker.store.table.count) == (events, 0)
+    assert (node.queued_events(), node.tracker.store.table.count) == (events, 0)
 
 
 @pytest.mark.parametrize(
@@ -294,7 +294,7 @@ def test_call_answered_between_timekeepers_is_reported_by_next_one(
         node.timekeeper.report_answered_calls(0.0, NOW_MS)
     node.call()
     DialogMaintenance(calls, node.history).report_answered_calls(60.0, NOW_MS + 60_000)
-    assert (node.told(), node.timekeeper.reports_answered_calls) == (
+    assert (node.queued_events(), node.timekeeper.reports_answered_calls) == (
         events,
         wanted == WEBHOOK_EVENT_NAMES,
     )
@@ -312,7 +312,7 @@ def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell
     else:
         calls.tables.changes.append_stripe_change(DIALOGS, 0)
     node.timekeeper.report_answered_calls(1.0, NOW_MS + 1_000)
-    assert node.told() == [("call_started", 0)]
+    assert node.queued_events() == [("call_started", 0)]
 
 
 def test_calls_that_start_or_end_together_are_all_reported(node):
@@ -321,18 +321,18 @@ def test_calls_that_start_or_end_together_are_all_reported(node):
     for turn in range(2):
         made += [node.call(number=number) for number in (2 * turn, 2 * turn + 1)]
         node.timekeeper.report_answered_calls(float(turn), NOW_MS)
-        found.append(len(node.told()))
+        found.append(len(node.queued_events()))
     for call in made:
         assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.timekeeper.tick(9.0, NOW_MS + 9_000)
-    assert (found, node.told()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
+    assert (found, node.queued_events()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
 
 
 def test_corrupt_record_does_not_block_other_calls(node):
     assert node.tracker.store.table.commit(b"damaged\0a", 0, b"no record", 2**31, 0)
     node.call()
     node.timekeeper.report_answered_calls(0.0, NOW_MS)
-    assert node.told() == [("call_started", 0)]
+    assert node.queued_events() == [("call_started", 0)]
 
 
 def test_reported_ended_call_does_not_start_again(node):
@@ -341,7 +341,7 @@ def test_reported_ended_call_does_not_start_again(node):
         DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, FLAG_CDR_WRITTEN
     )
     node.timekeeper.report_answered_calls(0.0, NOW_MS)
-    assert node.told() == []
+    assert node.queued_events() == []
 
 
 def test_only_active_node_reports_call(calls):
@@ -354,7 +354,7 @@ def test_only_active_node_reports_call(calls):
         if turn == 3:
             page.set_sharing_tag_state(b"vip", 1, active=True)
         node.timekeeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
-        found.append(len(node.told()))
+        found.append(len(node.queued_events()))
     assert found == [0, 0, 1, 1]
 
 

@@ -53,7 +53,7 @@ from workers.udp.traffic import TrafficStats
 
 SERVER, PHONE = parse_address(b"192.0.2.1", 5060), parse_address(b"192.0.2.2", 5062)
 BY_TLS = address_with_transport(PHONE, TLS, 7)
-MOMENT_NS = 1_766_300_000_123_456_789
+TIMESTAMP_NS = 1_766_300_000_123_456_789
 BYE = b"BYE sip:a SIP/2.0\r\nCall-ID: 1\r\n\r\n"
 
 
@@ -68,12 +68,12 @@ def test_received_and_sent_messages_are_copied_in_order(child):
     phone = PHONE.sockaddr
     tap.trace_received(
         [
-            (0, phone, MOMENT_NS, BYE),
-            (0, phone, MOMENT_NS, b"\r\n\r\n"),
-            (0, phone, MOMENT_NS, b"ACK" + BYE[3:]),
-            (0, phone, MOMENT_NS, b""),
+            (0, phone, TIMESTAMP_NS, BYE),
+            (0, phone, TIMESTAMP_NS, b"\r\n\r\n"),
+            (0, phone, TIMESTAMP_NS, b"ACK" + BYE[3:]),
+            (0, phone, TIMESTAMP_NS, b""),
             (0, phone, 0, BYE),  # another worker has already seen it
-            (INTERNAL_MESSAGE_LISTENER_ID, b"", MOMENT_NS, b"BYE"),
+            (INTERNAL_MESSAGE_LISTENER_ID, b"", TIMESTAMP_NS, b"BYE"),
         ]
     )
     tap.trace_sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
@@ -83,7 +83,7 @@ def test_received_and_sent_messages_are_copied_in_order(child):
     ]
     assert [(expected, way) for expected, way, _, _ in copies] == ways
     times = [moment for _, _, moment, _ in copies]
-    assert times[:2] == [MOMENT_NS, MOMENT_NS + 1_000]
+    assert times[:2] == [TIMESTAMP_NS, TIMESTAMP_NS + 1_000]
     # a response timestamped before its request
     tap.trace_received([(0, phone, times[2] - 500, BYE)])
     assert ring.pop_batch(1)[0][2] == times[2] + 1_000
@@ -100,7 +100,7 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
     traffic.tap = TraceTap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
     expected = invite().data
     others = expected.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
-    traffic.count_received([(1, PHONE.sockaddr, MOMENT_NS, data) for data in (others, expected)])
+    traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, data) for data in (others, expected)])
     traffic.count_sent([(data, PHONE, 1, None) for data in (others, expected)])
     way = SERVER.sockaddr + PHONE.sockaddr
     assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(way, expected)] * 2
@@ -108,10 +108,10 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
 
 def test_full_ring_drops_copies_without_blocking(child):
     tap = tap_of(child, Inbox.create(None, 4_096))
-    tap.trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
+    tap.trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
     assert 0 < dropped == 10 - len(tap.tracer_inbox.pop_batch(10)) < 10
-    tap.trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
+    tap.trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
     tap.trace_sent([(BYE * 20, PHONE, 0, None)] * 10)
     assert tap.counters.get(TRACE_DROPS) == dropped + 10
@@ -135,7 +135,7 @@ def test_worker_follows_current_traces(child):
     for expected, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
         traces.write(encode_traces(expected))
         worker.internal_message_handlers[InternalMessage.TRACES_CHANGED](b"")
-        traffic.count_received([(0, PHONE.sockaddr, MOMENT_NS, data)])
+        traffic.count_received([(0, PHONE.sockaddr, TIMESTAMP_NS, data)])
         seen.append([copy[0] for copy in child.tables.traced_messages.pop_batch(9)])
     assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
     traces.write(encode_traces([all_of_it]))
@@ -150,7 +150,7 @@ def test_worker_follows_current_traces(child):
         tap = traffic.tap
         follower.update_tap()
         assert traffic.tap is tap, "nothing has changed since"
-        traffic.count_received([(1, PHONE.sockaddr, MOMENT_NS, BYE)])
+        traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, BYE)])
         ((_, way, _, _),) = child.tables.traced_messages.pop_batch(9)
         assert way == address.sockaddr + PHONE.sockaddr
 
@@ -170,7 +170,7 @@ class World:
         for collector in self.tracer._collectors.values():
             collector.close()
 
-    def order(self, order: bytes) -> list[Trace]:
+    def command(self, order: bytes) -> list[Trace]:
         ring = self.child.tables.traced_messages
         ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, order)
         self.tracer.run_iteration(self.now, 1_000_000)
@@ -187,7 +187,7 @@ class World:
 
     def begin(self, name: str, collector: str, ends_at: int = 2_000) -> list[Trace]:
         text = '{"begin":{"name":"%s","collector":"%s","ends_at":%d}}'
-        return self.order((text % (name, collector, ends_at)).encode())
+        return self.command((text % (name, collector, ends_at)).encode())
 
 
 @pytest.mark.parametrize("where", ["udp:127.0.0.1:9", STATUS_PAGE_COLLECTOR])
@@ -200,7 +200,7 @@ def test_traces_begin_and_end(child, lines, where):
         for number in range(bounds.MAX_CONCURRENT_SIP_TRACES + 3):
             traces = world.begin(f"more {number}", where)
         assert len(traces) == bounds.MAX_CONCURRENT_SIP_TRACES
-        assert len(world.order(b'{"end":"one"}')) == bounds.MAX_CONCURRENT_SIP_TRACES - 1
+        assert len(world.command(b'{"end":"one"}')) == bounds.MAX_CONCURRENT_SIP_TRACES - 1
         # a restarted tracer continues the traces that need no connection
         with World(child) as successor:
             assert decode_traces(child.tables.traces.read()) == traces[1:]
@@ -229,7 +229,7 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
         ):
             world.begin(name, where)
         tap = world.tap(own)
-        tap.trace_received([(0, phone.sockaddr, MOMENT_NS, credentials)])
+        tap.trace_received([(0, phone.sockaddr, TIMESTAMP_NS, credentials)])
         tap.trace_sent([(BYE, phone, 0, None)])
         assert world.tracer.run_iteration(0.0, 1_000_000) == MESSAGE_BATCH_INTERVAL_MS
         there, back = collector.wait_for_line("BYE", 2)
@@ -242,7 +242,7 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
     traced_messages = TracedMessageStore.open_shared(
         str(child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     ).messages_for_call(b"1", 9)
-    assert traced_messages[0] == (MOMENT_NS // 1_000, *ends, b"1", shown)
+    assert traced_messages[0] == (TIMESTAMP_NS // 1_000, *ends, b"1", shown)
     assert [each[1:3] for each in traced_messages] == [(*ends,), (*ends[::-1],)]
     assert child.tables.process_table.counters(child.process_row).get(TRACED) == 2
 
@@ -251,11 +251,11 @@ def test_configured_trace_never_expires(child):
     """Copies that no collector receives are counted."""
     with World(child) as world:
         world.begin("for ever", f"udp:127.0.0.1:{free_port()}", ends_at=0)
-        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * 3)
+        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * 3)
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
         assert [trace.name for trace in decode_traces(child.tables.traces.read())] == ["for ever"]
         assert child.tables.process_table.counter_total(TRACE_DROPS) == 2
-        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * MESSAGES_PER_BATCH)
+        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * MESSAGES_PER_BATCH)
         turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
         assert turns == [0, MESSAGE_BATCH_INTERVAL_MS], "no sleep after a full batch"
 
@@ -300,7 +300,7 @@ def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
     memory = TracedMessageRecorder(child)
     for now in (1.0, 5.0, 11.0):
         memory.tick(now, 1_766_300_000)
-        memory.store_message(PHONE.sockaddr, SERVER.sockaddr, MOMENT_NS // 1_000, BYE)
+        memory.store_message(PHONE.sockaddr, SERVER.sockaddr, TIMESTAMP_NS // 1_000, BYE)
         found.append(memory._file is not None)
         before.close()
     assert (
@@ -324,11 +324,11 @@ def test_reload_changes_collector_of_configured_trace(child):
             commit, child.config = child.prepare_reload(candidate), candidate.config
             commit()
             assert traced() == ([(CONFIG_FILE_TRACE_NAME, expected)] if expected else [])
-        world.order(b'{"on":false}')
+        world.command(b'{"on":false}')
         assert traced() == []
-        world.order(b'{"on":true}')
+        world.command(b'{"on":true}')
         assert len(traced()) == 1
-        world.order(b'{"on":false}')
+        world.command(b'{"on":false}')
         child.prepare_reload(child)()
         assert len(traced()) == 1, "the configuration file re-enables the trace"
 
@@ -347,7 +347,7 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads
     child.config = with_setting(child.config, "trace", "hep", "udp:127.0.0.1:9")
     with World(child) as world:
         for order in orders:
-            world.order(b'{"on":%b}' % order)
+            world.command(b'{"on":%b}' % order)
     (
         child.config_reload_state.propose_new_config(),
         child.config_reload_state.commit_or_abort_reload(should_commit=reloads),
@@ -369,7 +369,7 @@ def test_collector_connection_is_closed_when_trace_ends(child, is_asked_for):
             collector, *_ = world.tracer._collectors.values()
             with listener.accept()[0] as there:
                 child.prepare_reload(child)()  # a reload leaves it connected
-                world.order(b'{"end":"one"}' if is_asked_for else b'{"on":false}')
+                world.command(b'{"end":"one"}' if is_asked_for else b'{"on":false}')
                 assert (collector.sock, there.recv(9)) == (None, b"")
 
 
@@ -379,7 +379,7 @@ def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
         world.begin("stays", STATUS_PAGE_COLLECTOR)
         for _ in range(TRACE_MASK_BIT_COUNT + 1):
             numbers.append(world.begin("goes", STATUS_PAGE_COLLECTOR)[1].number)
-            world.order(b'{"end":"goes"}')
+            world.command(b'{"end":"goes"}')
         world.begin("last", STATUS_PAGE_COLLECTOR)
     assert numbers == [*range(2, TRACE_MASK_BIT_COUNT + 1), 2, 3]
     assert World(child).begin("of a successor", STATUS_PAGE_COLLECTOR)[2].number == 5
@@ -397,12 +397,12 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
         for bit in (1, 3):
             child.tables.traced_messages.push(1 << bit, way, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
-            world.order(b'{"end":"someone"}')
+            world.command(b'{"end":"someone"}')
             with World(child):  # a restarted tracer does not have this connection
                 assert [trace.name for trace in decode_traces(child.tables.traces.read())] == [
                     "one"
                 ]
-            world.order(b'{"end":"two"}')
+            world.command(b'{"end":"two"}')
             assert 'trace ended name=two reason="stopped by command"' in lines[-1]
             assert (two.recv(9), child.tables.process_table.counter_total(TRACED)) == (b"", 1)
         for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
@@ -554,7 +554,7 @@ def test_trace_without_listener_ends_after_five_seconds(child, lines):
     with World(child) as world:
         world.now = 500.0
         world.begin("one", f"tcp:127.0.0.1:{free_port()}")
-        while world.order(b'{"end":"someone"}') and world.now < 2_000:
+        while world.command(b'{"end":"someone"}') and world.now < 2_000:
             world.now += 0.25
     assert (world.now >= 505, 'reason="Connection refused"' in lines[-1]) == (True, True)
 

@@ -28,7 +28,7 @@ from workers.udp.anycast import DIALOG_ID_PARAM, AnycastRouter, setup_anycast_ro
 PHONE = bytes(16)
 
 
-def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRouter:
+def anycast_router_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRouter:
     """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
@@ -61,9 +61,9 @@ class Node:
         self.world = self.flow.world
         self.world.worker.trying_delay_s = 0.2
         self.mailbox = Mailbox.open(1 << 16)
-        self.anycast_router = siblings_at(self.world, self.mailbox)
+        self.anycast_router = anycast_router_at(self.world, self.mailbox)
 
-    def gets(self, data: bytes) -> int:
+    def receive(self, data: bytes) -> int:
         """Receive `data` and return the node it is forwarded to, or 0 if it is handled here."""
         taken = self.anycast_router.forward_if_owned_by_other_node(0, PHONE, data)
         node = self.target_node(data)
@@ -80,7 +80,7 @@ class Node:
         return int.from_bytes(told[0][1:3], "little")
 
 
-def made_by(node: bytes) -> bytes:
+def nonce_from(node: bytes) -> bytes:
     """Return a nonce that was issued by `node`."""
     return b"0" * 12 + node + b"0" * 28
 
@@ -104,22 +104,22 @@ def node(tmp_path: Path) -> Node:
     ],
 )
 def test_response_is_forwarded_to_node_that_sent_request(node, via, to):
-    assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP " + via + b"\r\n\r\n") == to
+    assert node.receive(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP " + via + b"\r\n\r\n") == to
 
 
 def test_response_is_matched_by_listener_via_and_keeps_listener(node):
     node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
-    assert siblings_at(node.world, node.mailbox).forward_if_owned_by_other_node(1, PHONE, response)
+    assert anycast_router_at(node.world, node.mailbox).forward_if_owned_by_other_node(1, PHONE, response)
     assert AnycastDatagram.decode(node.mailbox.pop_messages(9)[0][3:]) == (1, PHONE, response)
-    assert node.gets(b"SIP/2.0 200 " + b"1;" * 40) == node.gets(b"SIP/2.0 200 1" + b"1;" * 40) == 0
+    assert node.receive(b"SIP/2.0 200 " + b"1;" * 40) == node.receive(b"SIP/2.0 200 1" + b"1;" * 40) == 0
 
 
 @pytest.mark.parametrize("own", [12, 259, 65_535])
 def test_multi_digit_node_id_in_via_is_recognized(node, own):
-    node.anycast_router = siblings_at(node.world, node.mailbox, own)
+    node.anycast_router = anycast_router_at(node.world, node.mailbox, own)
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.100:5060;node=%d;branch=z9"
-    assert (node.gets(response % 3), node.gets(response % own)) == (3, 0)
+    assert (node.receive(response % 3), node.receive(response % own)) == (3, 0)
 
 
 def test_via_contains_node_id(node):
@@ -130,13 +130,13 @@ def test_via_contains_node_id(node):
 
 def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
     alice = node.flow.phones["alice"]
-    assert node.gets(alice.last_sent("INVITE")) == 1
-    assert node.gets(alice.cancel()) == 1
-    assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
-    assert node.gets(b"CANCEL sip:x SIP/2.0\r\n\r\n") == 0
+    assert node.receive(alice.last_sent("INVITE")) == 1
+    assert node.receive(alice.cancel()) == 1
+    assert node.receive(alice.request("INVITE", "sip:bob@example.com")) == 0
+    assert node.receive(b"CANCEL sip:x SIP/2.0\r\n\r\n") == 0
     node.flow.run(["reply bob 200", "ack alice"])
-    assert node.gets(alice.last_sent("ACK")) == 0, "any node handles an in-dialog request"
-    assert node.gets(alice.register()) == 0
+    assert node.receive(alice.last_sent("ACK")) == 0, "any node handles an in-dialog request"
+    assert node.receive(alice.register()) == 0
 
 
 def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
@@ -145,29 +145,29 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     tracker.store.rules = DialogTrackingSettings(node=3, anycast=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
     assert tracker.get_dialog(key).edit_record(bool)
-    assert node.gets(alice.cancel()) == 3
+    assert node.receive(alice.cancel()) == 3
     node.flow.run(["reply bob 200", "ack alice"])
-    assert node.gets(alice.in_dialog("INVITE")) == 1
+    assert node.receive(alice.in_dialog("INVITE")) == 1
 
 
 def test_ack_for_failure_goes_to_node_that_retransmits_it(node):
     alice = node.flow.phones["alice"]
     node.world.worker.dialog_tracker.store.rules = DialogTrackingSettings(node=3, anycast=True)
     node.flow.run(["reply bob 603"])
-    assert node.gets(alice.ack(alice.final_response())) == 3
+    assert node.receive(alice.ack(alice.final_response())) == 3
 
 
 def test_reinvite_and_its_ack_go_to_node_that_owns_call(node):
     node.flow.run(["reply bob 200", "ack alice"])
     alice = node.flow.phones["alice"]
     first, again = str(alice.invite.cseq), alice.in_dialog("INVITE")
-    assert node.gets(again) == 1
-    assert node.gets(again.replace(b"INVITE", b"ACK")) == 1
-    assert node.gets(again.replace(b"INVITE", b"CANCEL")) == 1
-    assert node.gets(alice.in_dialog("BYE")) == 0
+    assert node.receive(again) == 1
+    assert node.receive(again.replace(b"INVITE", b"ACK")) == 1
+    assert node.receive(again.replace(b"INVITE", b"CANCEL")) == 1
+    assert node.receive(alice.in_dialog("BYE")) == 0
     bob = node.flow.phones["bob"]
-    assert node.gets(bob.in_dialog("ACK", cseq=first)) == 1, "the callee has its own CSeq space"
-    assert node.gets(alice.in_dialog("INVITE", cseq=first)) == 1
+    assert node.receive(bob.in_dialog("ACK", cseq=first)) == 1, "the callee has its own CSeq space"
+    assert node.receive(alice.in_dialog("INVITE", cseq=first)) == 1
 
 
 def test_initial_ack_stays_local_even_with_large_cseq(node):
@@ -175,7 +175,7 @@ def test_initial_ack_stays_local_even_with_large_cseq(node):
     alice.cseq = 70_000
     node.flow.run(["invite alice bob", "reply bob 200", "ack alice"])
     ack = alice.last_sent("ACK")
-    assert (parse(ack).cseq > 0xFFFF, node.gets(ack)) == (True, 0)
+    assert (parse(ack).cseq > 0xFFFF, node.receive(ack)) == (True, 0)
 
 
 def test_cancel_waits_for_dialog_replication(node):
@@ -194,7 +194,7 @@ def test_cancel_of_local_invite_does_not_wait(node):
     store = node.world.worker.dialog_tracker.store
     ((key, _),) = store.table.scan(0, 100)[0]
     assert store.remove_record(key, store.read_record(key)[1])
-    assert node.gets(node.flow.phones["alice"].cancel()) == 0
+    assert node.receive(node.flow.phones["alice"].cancel()) == 0
 
 
 def test_reinvite_waits_for_dialog_replication(node):
@@ -204,11 +204,11 @@ def test_reinvite_waits_for_dialog_replication(node):
     store = node.world.worker.dialog_tracker.store
     call = node.world.worker.dialog_tracker.match_dialog(parse(again))
     assert store.remove_record(call.key, call.commit_stamp)
-    assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "an ACK is routed by its own Route"
-    assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, (
+    assert node.receive(again.replace(b"INVITE", b"ACK")) == 0, "an ACK is routed by its own Route"
+    assert node.receive(again.replace(DIALOG_ID_PARAM, b"")) == 0, (
         "a call without a dialog ID is not replicated"
     )
-    assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, (
+    assert node.receive(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, (
         "an initial INVITE does not wait"
     )
     assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, again)
@@ -230,15 +230,15 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     alice = node.flow.phones["alice"]
     alice.enter_dialog(alice.final_response(), caller=True)
     request = alice.in_dialog(method, cseq=str(alice.invite.cseq))
-    assert node.gets(request) == 0, "the 2xx has been replicated"
-    assert node.gets(alice.register()) == node.gets(b"BYE sip:a SIP/2.0\r\n\r\n") == 0
+    assert node.receive(request) == 0, "the 2xx has been replicated"
+    assert node.receive(alice.register()) == node.receive(b"BYE sip:a SIP/2.0\r\n\r\n") == 0
     shown = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(b"tag=", b"tag=x")
-    assert node.gets(shown) == 0, "this call has no topology hiding"
+    assert node.receive(shown) == 0, "this call has no topology hiding"
     broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
-    assert node.gets(broken) == 0, "handled locally, without crashing the worker"
+    assert node.receive(broken) == 0, "handled locally, without crashing the worker"
     assert store.remove_record(key, store.read_record(key)[1])
     node.world.worker.features[TopologyHiding].used_by_policy = False
-    assert node.gets(request) == 0, "no wait if the policy does not use topology hiding"
+    assert node.receive(request) == 0, "no wait if the policy does not use topology hiding"
     node.world.worker.features[TopologyHiding].used_by_policy = True
     assert node.anycast_router.forward_if_owned_by_other_node(0, PHONE, request)
     assert node.target_node() == 0
@@ -274,7 +274,7 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
 def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
     flow = Flow(tmp_path)
     flow.run(["world", "phone alice 192.0.2.1:5060"])
-    siblings = siblings_at(flow.world, Mailbox.open(1 << 16))
+    siblings = anycast_router_at(flow.world, Mailbox.open(1 << 16))
     invite = flow.phones["alice"].request("INVITE", "sip:bob@example.com")
     assert not siblings.forward_if_owned_by_other_node(0, PHONE, invite)
 
@@ -283,13 +283,13 @@ def test_invite_and_cancel_go_to_node_whose_policy_is_waiting(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
     node.anycast_router.on_message_broadcast_by_peer(b"\1\1" + invite)
-    assert node.gets(invite) == node.gets(alice.cancel()) == 257
-    assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
+    assert node.receive(invite) == node.receive(alice.cancel()) == 257
+    assert node.receive(alice.request("INVITE", "sip:bob@example.com")) == 0
 
 
 def test_call_owner_takes_precedence_over_nonce_issuer(node):
-    password = b'\r\nProxy-Authorization: Digest nonce="%b"\r\n' % made_by(b"0003")
-    assert node.gets(node.flow.phones["alice"].cancel().replace(b"\r\n", password, 1)) == 1
+    password = b'\r\nProxy-Authorization: Digest nonce="%b"\r\n' % nonce_from(b"0003")
+    assert node.receive(node.flow.phones["alice"].cancel().replace(b"\r\n", password, 1)) == 1
 
 
 def test_reload_keeps_announced_invites_and_uses_new_via(node):
@@ -299,8 +299,8 @@ def test_reload_keeps_announced_invites_and_uses_new_via(node):
     assert setup_anycast_router(before.process_context, node.world.worker, before) is before, (
         "neighbouring workers share the router"
     )
-    assert node.gets(alice.cancel()) == 1
-    assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
+    assert node.receive(alice.cancel()) == 1
+    assert node.receive(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
 
 
 def test_oldest_announced_invites_are_evicted(node, monkeypatch):
@@ -309,7 +309,7 @@ def test_oldest_announced_invites_are_evicted(node, monkeypatch):
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
     for invite in invites:
         node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + invite)
-    assert [node.gets(invite) for invite in invites] == [0, 1, 1]
+    assert [node.receive(invite) for invite in invites] == [0, 1, 1]
 
 
 def test_invite_is_announced_while_policy_waits(tmp_path):
@@ -355,7 +355,7 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
     one.world.worker.send_to_anycast_peers = told.append
     one.run([ending])
     ended = told.pop()
-    there = siblings_at(two.world, mailbox := Mailbox.open(1 << 16))
+    there = anycast_router_at(two.world, mailbox := Mailbox.open(1 << 16))
     (
         there.on_message_broadcast_by_peer(b"\1\0" + ended),
         there.on_message_broadcast_by_peer(b"\1\0" + ended),
@@ -376,16 +376,16 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
 @pytest.mark.parametrize(
     ("start", "credentials", "to"),
     [
-        (b"REGISTER", b'nonce="%b"' % made_by(b"0001"), 1),
-        (b"INVITE", b'cnonce="%b", nonce="%b"' % (made_by(b"0003"), made_by(b"ffff")), 65535),
-        (b"REGISTER", b'nonce="%b"' % made_by(b"0002"), 0),
-        (b"REGISTER", b'cnonce="%b"' % made_by(b"0001"), 0),
+        (b"REGISTER", b'nonce="%b"' % nonce_from(b"0001"), 1),
+        (b"INVITE", b'cnonce="%b", nonce="%b"' % (nonce_from(b"0003"), nonce_from(b"ffff")), 65535),
+        (b"REGISTER", b'nonce="%b"' % nonce_from(b"0002"), 0),
+        (b"REGISTER", b'cnonce="%b"' % nonce_from(b"0001"), 0),
         (b"REGISTER", b'nonce="0001"', 0),
-        (b"ACK", b'nonce="%b"' % made_by(b"0001"), 0),
+        (b"ACK", b'nonce="%b"' % nonce_from(b"0001"), 0),
     ],
 )
 def test_credentials_go_to_node_that_issued_nonce(node, start, credentials, to):
-    assert node.gets(start + b" sip:x SIP/2.0\r\nAuthorization: Digest " + credentials) == to
+    assert node.receive(start + b" sip:x SIP/2.0\r\nAuthorization: Digest " + credentials) == to
 
 
 def test_requests_waiting_for_replication_are_limited(node, monkeypatch):

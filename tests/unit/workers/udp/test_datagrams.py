@@ -191,7 +191,7 @@ def dispatch(inboxes: list[Inbox]) -> CallDispatcher:
     return CallDispatcher(0, shards, list(inboxes), [-1, -1], counters)
 
 
-def of_the_other(start: bytes) -> bytes:
+def message_for_other_worker(start: bytes) -> bytes:
     """Return a message whose Call-ID belongs to worker 1."""
     number = next(n for n in range(1000) if hash_call_id(b"%d" % n) & 1)
     return start + b" SIP/2.0\r\nCall-ID: %d\r\n\r\n" % number
@@ -214,7 +214,7 @@ def port_of(ours: DatagramSocket) -> tuple[str, int]:
 
 
 def test_register_stays_local_and_invite_goes_to_owner(ours, peers, dispatch, inboxes):
-    register, invite = of_the_other(b"REGISTER sip:a"), of_the_other(b"INVITE sip:b@a")
+    register, invite = message_for_other_worker(b"REGISTER sip:a"), message_for_other_worker(b"INVITE sip:b@a")
     for data in (register, invite):
         peers[0].sendto(data, port_of(ours))
     assert received(ours, dispatch, inboxes) == ([register], [invite])
@@ -235,7 +235,7 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
         banned.bind((stranger, 0))
         banned.sendto(b"REGISTER banned", port_of(ours))
-    draining_calls, before = DrainingWorkerCalls.create(None), of_the_other(b"REGISTER sip:a")
+    draining_calls, before = DrainingWorkerCalls.create(None), message_for_other_worker(b"REGISTER sip:a")
     draining_calls.add(datagram_call_id_hash(before))
     dispatch.set_draining_workers([DrainingWorker(1, draining_calls, dispatch.inboxes[1], (0,))])
     for data in (b"REGISTER theirs", before, b"REGISTER ours"):
@@ -276,7 +276,7 @@ def test_receive_honours_batch_limit_and_reports_listener(ours, peers, dispatch)
 
 
 def test_register_backlog_is_spread_across_workers(ours, peers, dispatch, inboxes):
-    register = of_the_other(b"REGISTER sip:a")
+    register = message_for_other_worker(b"REGISTER sip:a")
     for _ in range(4 * 64):
         peers[0].sendto(register, port_of(ours))
     found = [received(ours, dispatch, inboxes) for _ in range(5)]
@@ -293,14 +293,14 @@ def test_backlog_means_consecutive_full_batches_of_any_size(ours, peers, dispatc
     for count in (8, 8, 7, 8, 8, 8):
         assert inboxes[1].is_empty
         for _ in range(count):
-            peers[0].sendto(of_the_other(b"REGISTER sip:a"), port_of(ours))
+            peers[0].sendto(message_for_other_worker(b"REGISTER sip:a"), port_of(ours))
         ours.receive(dispatch, 0, 0, [], 8)
     assert len(inboxes[1].pop_batch(99)) == 8
 
 
 def test_register_that_needs_state_is_handed_to_owner(ours, peers, dispatch, inboxes):
     sockaddr = to(peers[0]).sockaddr
-    register = of_the_other(b"REGISTER sip:a")
+    register = message_for_other_worker(b"REGISTER sip:a")
     assert dispatch.pass_stateful_request_to_owner_worker(3, sockaddr, register)
     assert inboxes[1].pop_batch(9) == [(3, sockaddr, 0, register)]
     own = next(n for n in range(1000) if not hash_call_id(b"%d" % n) & 1)
@@ -344,7 +344,7 @@ def test_queue_delay_is_clamped_after_clock_step(ours, peers, dispatch):
 
 
 def test_receive_timestamp_is_passed_to_owner(ours, peers, dispatch, inboxes):
-    peers[0].sendto(of_the_other(b"INVITE sip:b@a"), port_of(ours))
+    peers[0].sendto(message_for_other_worker(b"INVITE sip:b@a"), port_of(ours))
     now_ns = time.time_ns() + 3_000_000
     ours.receive(dispatch, now_ns, HOUR_NS, [], 64)
     assert [entry[2] for entry in inboxes[1].pop_batch(9)] == [now_ns - ours.waited_ns]

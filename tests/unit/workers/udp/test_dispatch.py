@@ -34,10 +34,10 @@ from workers.tables.shared_files import draining_calls_file_name, inbox_file_nam
 from workers.udp.dispatch import CallDispatcher, DrainingWorker
 from workers.udp.draining import DrainingCallIdPublisher
 
-OURS, THEIRS, BEFORE = 0, 1, 5
+OUR_WORKER, OTHER_WORKER, DRAINING_WORKER = 0, 1, 5
 
 
-class Post:
+class DispatchSetup:
     """Dispatcher of worker 0 of two, with a draining worker at position 5."""
 
     def __init__(self) -> None:
@@ -45,20 +45,20 @@ class Post:
         self.slots = ProcessTable.create(None, 1, ids.COUNTER_COUNT)
         shards = ShardTable.create(None, 2)
         self.dispatch = CallDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
-        self.kept = DrainingWorkerCalls.create()
+        self.draining_calls = DrainingWorkerCalls.create()
         self.before = Inbox.create(None, 65_536)
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
-        elder = DrainingWorker(BEFORE, self.kept, self.before, listeners)
+        elder = DrainingWorker(DRAINING_WORKER, self.draining_calls, self.before, listeners)
         # has no calls
-        eldest = DrainingWorker(BEFORE + 1, DrainingWorkerCalls.create(), self.before, ())
+        eldest = DrainingWorker(DRAINING_WORKER + 1, DrainingWorkerCalls.create(), self.before, ())
         self.dispatch.set_draining_workers([eldest, elder])
 
-    def gets(self, data: bytes, listener: int = 0) -> int:
+    def receiver_of(self, data: bytes, listener: int = 0) -> int:
         """Return the position of the worker that gets a datagram received on `listener`."""
         if not self.dispatch.pass_to_owner_worker(listener, b"address", 9, data):
-            return OURS
-        for place, inbox in ((THEIRS, self.inboxes[1]), (BEFORE, self.before)):
+            return OUR_WORKER
+        for place, inbox in ((OTHER_WORKER, self.inboxes[1]), (DRAINING_WORKER, self.before)):
             assert inbox is not None
             if taken := inbox.pop_batch(1):
                 assert taken[0][1:] == (b"address", 9, data)
@@ -73,42 +73,42 @@ def invite(parity: int) -> tuple[bytes, int]:
     return b"INVITE sip:a@b SIP/2.0\r\nCall-ID: %d\r\n\r\n" % number, hash_call_id(b"%d" % number)
 
 
-@pytest.mark.parametrize("owner", [OURS, THEIRS])
+@pytest.mark.parametrize("owner", [OUR_WORKER, OTHER_WORKER])
 def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
-    post = Post()
+    post = DispatchSetup()
     data, call = invite(owner)
     post.precede()
-    assert post.gets(data) == owner
-    post.kept.add(call)
-    assert post.gets(data) == BEFORE
+    assert post.receiver_of(data) == owner
+    post.draining_calls.add(call)
+    assert post.receiver_of(data) == DRAINING_WORKER
     assert post.listener == 3
-    assert post.gets(data, listener=FIRST_STREAM_LISTENER_ID) == BEFORE
+    assert post.receiver_of(data, listener=FIRST_STREAM_LISTENER_ID) == DRAINING_WORKER
     assert post.listener == FIRST_STREAM_LISTENER_ID, (
         "stream listeners have the same numbers in all workers"
     )
-    assert (post.gets(data, listener=1), post.listener) == (BEFORE, 0)
-    assert post.gets(data, listener=2) == owner, "the old worker does not have that listener"
-    post.kept.remove(call)
-    assert post.gets(data) == owner
-    post.kept.add(call)
+    assert (post.receiver_of(data, listener=1), post.listener) == (DRAINING_WORKER, 0)
+    assert post.receiver_of(data, listener=2) == owner, "the old worker does not have that listener"
+    post.draining_calls.remove(call)
+    assert post.receiver_of(data) == owner
+    post.draining_calls.add(call)
     post.dispatch.set_draining_workers([])
     assert post.dispatch.draining_workers is None
-    assert post.gets(data) == owner
+    assert post.receiver_of(data) == owner
 
 
 def test_sleeping_worker_is_woken_for_handed_over_request():
-    post, bell = Post(), os.eventfd(0, os.EFD_NONBLOCK)
+    post, bell = DispatchSetup(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
     dispatch = CallDispatcher(0, ShardTable.create(None, 2), post.inboxes, [-1, bell], counters)
     assert post.inboxes[1].request_wakeup()
-    assert not dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OURS)[0])
-    assert dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(THEIRS)[0])
+    assert not dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OUR_WORKER)[0])
+    assert dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OTHER_WORKER)[0])
     assert os.eventfd_read(bell) == 1
     os.close(bell)
 
 
 def test_handoffs_and_inbox_overflows_are_counted():
-    post, data = Post(), invite(THEIRS)[0].ljust(6_000, b"x")
+    post, data = DispatchSetup(), invite(OTHER_WORKER)[0].ljust(6_000, b"x")
     assert all(post.dispatch.pass_to_owner_worker(0, b"address", 9, data) for _ in range(20))
     assert post.inboxes[1] is not None
     given = len(post.inboxes[1].pop_batch(20))
@@ -120,11 +120,11 @@ def test_handoffs_and_inbox_overflows_are_counted():
 
 
 def test_call_mapped_to_unused_worker_position_stays_local():
-    post = Post()
+    post = DispatchSetup()
     post.dispatch.shard_table.distribute_shards([2])
-    assert post.gets(invite(THEIRS)[0]) == OURS
+    assert post.receiver_of(invite(OTHER_WORKER)[0]) == OUR_WORKER
     post.dispatch.shard_table.distribute_shards([3])
-    assert post.gets(invite(THEIRS)[0]) == OURS
+    assert post.receiver_of(invite(OTHER_WORKER)[0]) == OUR_WORKER
 
 
 # -- Internal messages reach the worker's inbox or are rejected -----------------------------------

@@ -34,8 +34,8 @@ from workers.udp.event_loop import HEARTBEAT_INTERVAL_S, WorkerEventLoop
 from workers.udp.loop_io import BatchSocket, Poller
 
 BATCH = 64
-FEWEST = 8
-BRIEF = 0.01
+MIN_BATCH = 8
+SHORT_SLEEP_S = 0.01
 OPTIONS_REQUEST = (
     b"OPTIONS sip:192.0.2.100 SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK%d\r\n"
     b"Max-Forwards: 70\r\nFrom: <sip:a@example.com>;tag=1\r\nTo: <sip:192.0.2.100>\r\n"
@@ -44,7 +44,7 @@ OPTIONS_REQUEST = (
 PEER = parse_address(b"192.0.2.1", 5060)
 
 
-class Silent:
+class IdleResolver:
     """Idle resolver stub."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ def world(tmp_path: Path) -> World:
 
 @pytest.fixture
 def loop(world: World) -> WorkerEventLoop:
-    resolver: Any = Silent()
+    resolver: Any = IdleResolver()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = Inbox.create(size=4096)
     readers = ChangeRingReaderWaker(ChangeRing.create(None, 64), [])
@@ -135,7 +135,7 @@ def test_rest_returns_only_events_of_other_descriptors(loop):
 
 
 def test_only_readable_sockets_are_read(loop):
-    first, second = Queued(1_000, 1), Queued(1_000, 1)
+    first, second = DelayedSocket(1_000, 1), DelayedSocket(1_000, 1)
     one, other = loop.wake_fd + 1, loop.wake_fd + 2
     loop.sockets_being_read.extend([first, second])  # type: ignore[list-item]
     first.fd, second.fd = one, other
@@ -156,8 +156,8 @@ def test_only_readable_sockets_are_read(loop):
 
 def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
-    loop.next_worker_sockets = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
-    own = Queued(1_000, 1)
+    loop.next_worker_sockets = {fds[0]: DelayedSocket(1_000, 3), fds[1]: DelayedSocket(1_000, 4)}
+    own = DelayedSocket(1_000, 1)
     loop.run_iteration()
     own.fd, loop.sockets_being_read = fds[2], [own]
     assert wait_with(loop, lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
@@ -166,11 +166,11 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     loop.run_iteration()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
     assert [loop.counters.get(column) for column in columns] == [7, 8, 1]
-    assert loop.next_worker_sockets[fds[0]].most_ns == own.most_ns > 0
+    assert loop.next_worker_sockets[fds[0]].max_delay_ns == own.max_delay_ns > 0
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
-    loop.sockets_being_read.append(Waiting())  # type: ignore[arg-type]
+    loop.sockets_being_read.append(BackloggedSocket())  # type: ignore[arg-type]
     loop.last_iteration_at = time.monotonic() - 10
     loop.run_iteration()
     assert loop.sockets_being_read[0].waits == 0
@@ -178,7 +178,7 @@ def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, worl
     assert [event[1] for event in world.log.events] == ["stood still"]
 
 
-class Waiting(BatchSocket):
+class BackloggedSocket(BatchSocket):
     """Fake socket with queued datagrams."""
 
     def __init__(self) -> None:
@@ -196,8 +196,8 @@ class Waiting(BatchSocket):
 
 
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
-    loop.sockets_being_read.append(Waiting())  # type: ignore[arg-type]
-    loop.next_worker_sockets[9] = neighbour = Waiting()  # type: ignore[assignment]
+    loop.sockets_being_read.append(BackloggedSocket())  # type: ignore[arg-type]
+    loop.next_worker_sockets[9] = neighbour = BackloggedSocket()  # type: ignore[assignment]
     loop.run_iteration()
     loop.run_iteration()
     assert loop.sockets_being_read[0].waits == 3
@@ -212,7 +212,7 @@ def test_datagrams_queued_during_stall_are_dropped(loop, world):
     assert (event, told["dropped"], told["seconds"] >= 2.5) == ("stood still", 6, True)
 
 
-class Queued(Waiting):
+class DelayedSocket(BackloggedSocket):
     """Fake socket that returns batches of datagrams with a given queue delay."""
 
     def __init__(self, waited_ns: int, count: int = BATCH) -> None:
@@ -225,7 +225,7 @@ class Queued(Waiting):
         self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH
     ) -> int:
         self.reads += 1
-        self.most_ns = most_ns
+        self.max_delay_ns = most_ns
         count = min(self.count, limit)
         batch += [(0, PEER.sockaddr, now_ns - self.waited_ns, b"\r\n")] * count
         return count
@@ -234,18 +234,18 @@ class Queued(Waiting):
 @pytest.mark.parametrize(("before", "first"), [(0.0, 0), (0.75, 750)])
 def test_queue_delay_is_capped_at_time_since_queue_was_empty(loop, monkeypatch, before, first):
     """Kernel timestamps are not trusted beyond that, even by a replacement worker."""
-    sock, now = Queued(1_000), time.monotonic()
+    sock, now = DelayedSocket(1_000), time.monotonic()
     loop.sockets_being_read.append(sock)  # type: ignore[arg-type]
     loop.last_iteration_at = now - before if before else 0.0
     believed_ms = []
     for later, sock.count in ((0.0, BATCH), (0.5, BATCH), (1.0, 1), (1.25, 1)):
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
         loop.run_iteration()
-        believed_ms.append(round(sock.most_ns / 1e6))
+        believed_ms.append(round(sock.max_delay_ns / 1e6))
     assert believed_ms == [first, first + 500, first + 1_000, 250]
 
 
-class Asked(Queued):
+class RequestSocket(DelayedSocket):
     """Fake socket that delivers `count` requests and records the size of each sent batch."""
 
     def __init__(self, count: int) -> None:
@@ -263,7 +263,7 @@ class Asked(Queued):
 
 
 def test_requests_of_one_batch_are_answered_in_one_batch(loop):
-    asked: Any = Asked(17)
+    asked: Any = RequestSocket(17)
     loop.sockets.append(asked)
     loop.socket_by_listener[0] = asked
     loop.sockets_being_read.append(asked)
@@ -275,17 +275,17 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     """CPU time used before the queue built up does not count."""
     worked, found = [5.0], []
     monkeypatch.setattr(time, "thread_time", lambda: worked[0])
-    loop.sockets_being_read.append(Queued(1_000))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(DelayedSocket(1_000))  # type: ignore[arg-type]
     for took_ms in (9, 3, 3, 1, 0.4, 3, 3, 3):
         worked[0] += took_ms / 1_000
         assert loop.run_iteration()
         found.append(loop.batch_size)
-    assert found == [BATCH, 32, 16, 16, 32, 16, FEWEST, FEWEST]
+    assert found == [BATCH, 32, 16, 16, 32, 16, MIN_BATCH, MIN_BATCH]
     loop.sockets_being_read.clear()
-    for _ in range(FEWEST + 1):
+    for _ in range(MIN_BATCH + 1):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
-    assert (loop.counters.get(ids.HANDED_IN), loop.backlogged_queue_delay_ns > 0) == (FEWEST, True)
+    assert (loop.counters.get(ids.HANDED_IN), loop.backlogged_queue_delay_ns > 0) == (MIN_BATCH, True)
     for most in (32, BATCH, BATCH):
         worked[0] += 1.0
         assert (loop.run_iteration(), loop.batch_size) == (False, most)
@@ -293,11 +293,11 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
 
 def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.load_shedder
-    loop.sockets_being_read.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(DelayedSocket(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
     assert (loop.queue_delay_ns, loop.backlogged_queue_delay_ns) == (40_000_000, 0)
     assert not shedder.is_shedding
-    loop.sockets_being_read += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
+    loop.sockets_being_read += [DelayedSocket(30_000_000), DelayedSocket(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
     assert (loop.queue_delay_ns, loop.backlogged_queue_delay_ns) == (40_000_000, 30_000_000)
     assert shedder.is_shedding
@@ -306,7 +306,7 @@ def test_standing_queue_activates_load_shedder(loop, world):
 
 def test_lateness_is_judged_by_receive_timestamp(loop, world):
     shedder = world.worker.load_shedder
-    loop.sockets_being_read.append(Queued(600_000_000, 1))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(DelayedSocket(600_000_000, 1))  # type: ignore[arg-type]
     loop.run_iteration()
     assert shedder.is_shedding
     assert shedder.is_too_old_to_reject
@@ -331,7 +331,7 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
 def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     now = [1_000.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
-    loop.sockets_being_read.append(Queued(3_000_000, 1))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(DelayedSocket(3_000_000, 1))  # type: ignore[arg-type]
     loop.once_per_second_tasks.append(lambda: now.append(1_000.25))
     loop.run_iteration()
     taken = (
@@ -345,7 +345,7 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     assert sums_us == [3_000, 253_000]
 
 
-class Answered(Queued):
+class PongSocket(DelayedSocket):
     """Fake socket with `pongs` NAT ping responses and `count` datagrams handled elsewhere."""
 
     keepalive_responses = 0
@@ -359,7 +359,7 @@ class Answered(Queued):
 
 def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     """Inbox messages and timers are not delayed by this."""
-    sock, now, naps, found = Answered(1_000, 0), [1_000.0], [], []
+    sock, now, naps, found = PongSocket(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
     loop.dispatcher.keepalive_responses, loop.sockets_being_read = [], [sock]
@@ -400,7 +400,7 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
 
 
 def test_all_sockets_use_current_flood_guard(loop):
-    own, others = Waiting(), Waiting()
+    own, others = BackloggedSocket(), BackloggedSocket()
     loop.sockets.append(own)  # type: ignore[arg-type]
     loop.next_worker_sockets[5] = others  # type: ignore[assignment]
     sources = FloodSourceTable.create(
@@ -414,7 +414,7 @@ def test_all_sockets_use_current_flood_guard(loop):
         assert guard is None or guard.now_ms == int(loop.worker.now * 1_000)
 
 
-class Sender(Waiting):
+class Sender(BackloggedSocket):
     """Fake socket on which sending to 192.0.2.9 fails."""
 
     def __init__(self) -> None:
@@ -427,7 +427,7 @@ class Sender(Waiting):
             failed.append(entry) if entry[1].host == b"192.0.2.9" else self.sent.append(entry[0])
 
 
-class Clumsy(TransactionUser):
+class RaisingUser(TransactionUser):
     """Transaction user whose callback raises an exception."""
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
@@ -446,7 +446,7 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     senders[3].last_send_errno = errno.EMSGSIZE
     loop.transaction_layer.send_stateless(b"x" * 999, nobody, 3)
     loop.transaction_layer.send_request(
-        b"z9hG4bKw", "OPTIONS", OPTIONS_REQUEST % 2, nobody, 0, Clumsy(), 0.0
+        b"z9hG4bKw", "OPTIONS", OPTIONS_REQUEST % 2, nobody, 0, RaisingUser(), 0.0
     )
     loop.transaction_layer.send_request(
         b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0
@@ -487,7 +487,7 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
         wait_with(loop, sleep)
     loop.transaction_layer.outbox = [(b"", PEER, 0, None)]
     wait_with(loop, sleep)
-    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, BRIEF, 0], (
+    assert slept == [0.3, 0.2, HEARTBEAT_INTERVAL_S, 0.05, SHORT_SLEEP_S, 0], (
         "a periodic check runs every second"
     )
     loop.transaction_layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4

@@ -54,9 +54,9 @@ class Harness:
             self.world.sync_clock()
             self.pinger.tick(self.world.now)
             found += self.world.collect()
-        self.answers = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in found]
+        self.responses = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in found]
         self.listeners = {each.listener for each in found}
-        self.keepalive_responses = [parse_ping_response(each) for each in self.answers]
+        self.keepalive_responses = [parse_ping_response(each) for each in self.responses]
         return len(found)
 
 
@@ -100,7 +100,7 @@ def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
 
 def test_ping_response_over_connection_is_not_counted_as_dropped(harness):
     harness.pinged(2 * INTERVAL)
-    assert harness.world.deliver(harness.answers[0], address("198.51.100.7:5060")) == []
+    assert harness.world.deliver(harness.responses[0], address("198.51.100.7:5060")) == []
     assert [harness.world.count(f"core:{what}_replies") for what in ("rcv", "drop")] == [1, 0]
 
 

@@ -53,7 +53,7 @@ class Loop:
         self.watched: dict[int, tuple[bool, bool]] = {}
         self.has_wanted_to_write = False
         self.clock = Clock()
-        self.found: list[NextHopResult] = []
+        self.results: list[NextHopResult] = []
         settings = {"timeout": 0.05, "tries": 1, "deadline": 30.0, "hosts_file": NO_FILE} | settings
         named = settings.pop("named", [] if "servers_file" in settings else [server.address])
         self.resolver = DnsResolver(
@@ -93,14 +93,14 @@ class Loop:
 
     def run(self, count: int) -> list[NextHopResult]:
         deadline = time.monotonic() + 20
-        while len(self.found) < count and time.monotonic() < deadline:
+        while len(self.results) < count and time.monotonic() < deadline:
             self.tick()
-        return self.found
+        return self.results
 
     def resolve(self, host: bytes, port: int = 0, transport: bytes = b"") -> list[bytes]:
         """Run one lookup to completion and return its addresses in order."""
-        self.found = []
-        self.resolver.resolve(host, port, transport, self.found.append)
+        self.results = []
+        self.resolver.resolve(host, port, transport, self.results.append)
         (located,) = self.run(1)
         self.failure = located.failure_reason
         return [target.hostport for target in located.targets]
@@ -202,12 +202,12 @@ def test_address_families_are_returned_in_configured_order(server, make_loop):
 def test_answers_are_cached_for_their_ttl(loop, server):
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     assert loop.resolve(b"h.example", 5060) == [b"192.0.2.1:5060"]
-    loop.found = []
-    loop.resolver.resolve(b"h.example", 5061, b"", loop.found.append)
-    assert [t.hostport for t in loop.found[0].targets] == [b"192.0.2.1:5061"]
+    loop.results = []
+    loop.resolver.resolve(b"h.example", 5061, b"", loop.results.append)
+    assert [t.hostport for t in loop.results[0].targets] == [b"192.0.2.1:5061"]
     assert len(server.queries) == 1
     loop.clock.ahead = 61.0
-    loop.resolver.resolve(b"h.example", 5061, b"", loop.found.append)
+    loop.resolver.resolve(b"h.example", 5061, b"", loop.results.append)
     assert loop.resolver.query_count == 2
     loop.run(2)
 
@@ -280,7 +280,7 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
     loop = make_loop(timeout=20.0)
     server.zone, server.truncated_names = {("h.example", "A"): ["192.0.2.1"]}, {"h.example"}
     with socket.create_server(server.socket.getsockname()) as listener:
-        loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
+        loop.resolver.resolve(b"h.example", 5060, b"", loop.results.append)
         wait_for(listener)
         assert loop.has_wanted_to_write, (
             "the query is sent as soon as the connection is established"
@@ -324,7 +324,7 @@ def test_search_list_is_limited_and_invalid_options_are_ignored(tmp_path):
 def test_addresses_get_transport_of_target(make_loop, server):
     loop, server.zone = make_loop(transports=(UDP, TCP)), {("h.example", "A"): ["192.0.2.1"]}
     loop.resolve(b"h.example", 5060, b"tcp")
-    assert [target.transport for target in loop.found[0].targets] == [TCP]
+    assert [target.transport for target in loop.results[0].targets] == [TCP]
 
 
 def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
@@ -333,11 +333,11 @@ def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     for loop.clock.ahead in (0.0, 140.0, 150.0):
         loop.resolver.process_timeouts()
-        loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
-    assert [located.failure_reason for located in loop.found] == ["DNS timeout"] * 2
+        loop.resolver.resolve(b"h.example", 5060, b"", loop.results.append)
+    assert [located.failure_reason for located in loop.results] == ["DNS timeout"] * 2
     while loop.resolver.outstanding_query_count:
         loop.tick()
-    assert [len(located.targets) for located in loop.found] == [0, 0, 1]
+    assert [len(located.targets) for located in loop.results] == [0, 0, 1]
     assert loop.resolve(b"h.example", 5060) == [b"192.0.2.1:5060"]
     assert (loop.resolver.query_count, loop.resolver.slow_query_count) == (1, 1)
 
@@ -345,20 +345,20 @@ def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
 def test_all_overdue_lookups_expire_together(make_loop):
     loop = make_loop(timeout=30.0)
     for name in (b"a.example", b"b.example"):
-        loop.resolver.resolve(name, 5060, b"", loop.found.append)
+        loop.resolver.resolve(name, 5060, b"", loop.results.append)
     loop.clock.ahead = 30.0
     loop.resolver.process_timeouts()
-    assert [located.failure_reason for located in loop.found] == ["DNS timeout"] * 2
+    assert [located.failure_reason for located in loop.results] == ["DNS timeout"] * 2
 
 
 def test_concurrent_lookups_of_one_name_share_a_query(loop, server):
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     for _ in range(50):
-        loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
-        loop.resolver.resolve(b"H.example", 5070, b"", loop.found.append)
+        loop.resolver.resolve(b"h.example", 5060, b"", loop.results.append)
+        loop.resolver.resolve(b"H.example", 5070, b"", loop.results.append)
     loop.run(100)
-    assert len(loop.found) == 100
-    assert {target.hostport for located in loop.found for target in located.targets} == {
+    assert len(loop.results) == 100
+    assert {target.hostport for located in loop.results for target in located.targets} == {
         b"192.0.2.1:5060",
         b"192.0.2.1:5070",
     }
@@ -369,14 +369,14 @@ def test_outstanding_queries_are_limited(server, make_loop):
     loop = make_loop(outstanding=10)
     server.zone = {(f"h{n}.example", "A"): ["192.0.2.1"] for n in range(30)}
     for number in range(30):
-        loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.found.append)
+        loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.results.append)
     assert loop.resolver.outstanding_query_count == 10
-    assert [located.failure_reason for located in loop.found] == [
+    assert [located.failure_reason for located in loop.results] == [
         "too many pending DNS queries"
     ] * 20
     assert loop.resolver.rejected_lookup_count == 20
     loop.run(30)
-    assert sum(bool(located.targets) for located in loop.found) == 10
+    assert sum(bool(located.targets) for located in loop.results) == 10
 
 
 def test_cache_hits_succeed_when_query_limit_is_reached(server, make_loop):
@@ -389,7 +389,7 @@ def test_cache_hits_succeed_when_query_limit_is_reached(server, make_loop):
     assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many pending DNS queries")
     assert (loop.resolver.rejected_lookup_count, loop.resolver.outstanding_query_count) == (1, 2)
     loop.clock.ahead = 31.0  # the negative AAAA entry has expired, the A record has not
-    loop.resolver.resolve(b"gw.example", 5060, b"", loop.found.append)
+    loop.resolver.resolve(b"gw.example", 5060, b"", loop.results.append)
     assert (loop.resolver.rejected_lookup_count, loop.resolver.outstanding_query_count) == (2, 2)
 
 
@@ -468,7 +468,7 @@ def test_new_nameservers_are_noticed_and_get_pending_queries(
         conf.write_text(f"nameserver 127.0.0.1:{gone.getsockname()[1]}\n")
         loop = make_loop(servers_file=str(conf), timeout=20.0)
         server.zone = {("old.example", "A"): ["192.0.2.1"], ("new.example", "A"): ["192.0.2.2"]}
-        loop.resolver.resolve(b"old.example", 5060, b"", loop.found.append)
+        loop.resolver.resolve(b"old.example", 5060, b"", loop.results.append)
         assert gone.recv(4_096)
         conf.unlink()
         loop.clock.ahead = 1.0
@@ -476,7 +476,7 @@ def test_new_nameservers_are_noticed_and_get_pending_queries(
         assert gone.recv(4_096), "a file that is briefly missing does not count as changed"
         replace(conf, f"nameserver {server.address}\n")
         loop.clock.ahead = 2.0
-        loop.resolver.resolve(b"new.example", 5060, b"", loop.found.append)
+        loop.resolver.resolve(b"new.example", 5060, b"", loop.results.append)
         found = {located.targets[0].hostport for located in loop.run(2)}
     assert found == {b"192.0.2.1:5060", b"192.0.2.2:5060"}
 
@@ -485,8 +485,8 @@ def test_callback_may_start_another_lookup(loop, server):
     server.zone = {("a.example", "A"): ["192.0.2.1"], ("b.example", "A"): ["192.0.2.2"]}
 
     def first(located: NextHopResult) -> None:
-        loop.found.append(located)
-        loop.resolver.resolve(b"b.example", 5060, b"", loop.found.append)
+        loop.results.append(located)
+        loop.resolver.resolve(b"b.example", 5060, b"", loop.results.append)
 
     loop.resolver.resolve(b"a.example", 5060, b"", first)
     first_found, second_found = loop.run(2)
@@ -497,14 +497,14 @@ def test_callback_may_start_another_lookup(loop, server):
 def test_close_fails_pending_lookups_and_releases_sockets(server, make_loop):
     loop = make_loop()
     for number in range(5):
-        loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.found.append)
+        loop.resolver.resolve(b"h%d.example" % number, 5060, b"", loop.results.append)
     assert loop.watched
     loop.resolver.close()
-    assert len(loop.found) == 5
-    assert all(located.failure_reason for located in loop.found)
+    assert len(loop.results) == 5
+    assert all(located.failure_reason for located in loop.results)
     assert (loop.watched, loop.resolver.outstanding_query_count) == ({}, 0)
-    loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
-    assert [located.failure_reason != "" for located in loop.found] == [True] * 6, (
+    loop.resolver.resolve(b"h.example", 5060, b"", loop.results.append)
+    assert [located.failure_reason != "" for located in loop.results] == [True] * 6, (
         "a lookup after close fails at once"
     )
     assert loop.resolver.rejected_lookup_count == 1
@@ -514,7 +514,7 @@ def test_callbacks_stay_in_the_callers_thread(loop, server):
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
     threads: set[int] = set()
     loop.resolver.resolve(b"h.example", 5060, b"", lambda _: threads.add(threading.get_ident()))
-    loop.resolver.resolve(b"gone.example", 5060, b"", loop.found.append)
+    loop.resolver.resolve(b"gone.example", 5060, b"", loop.results.append)
     loop.run(1)
     while loop.resolver.outstanding_query_count:
         loop.tick()
@@ -525,7 +525,7 @@ def test_callbacks_stay_in_the_callers_thread(loop, server):
 def test_junk_datagram_is_ignored(server, junk, make_loop):
     loop = make_loop(tries=3)
     server.zone = {("h.example", "A"): ["192.0.2.1"]}
-    loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
+    loop.resolver.resolve(b"h.example", 5060, b"", loop.results.append)
     data, source = server.socket.recvfrom(4096, socket.MSG_PEEK)
     if junk == b"other id":
         junk = bytes([data[0] ^ 1]) + data[1:]

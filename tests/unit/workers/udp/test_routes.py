@@ -32,33 +32,33 @@ ROUTES_BY_HOST = {
 }
 
 
-def machine(interfaces: dict[str, int], prefix: int = 24) -> LocalAddressTable:
+def address_table(interfaces: dict[str, int], prefix: int = 24) -> LocalAddressTable:
     """Return the address table of a host with these addresses and interfaces."""
     found = [address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()]
     return table_after_dump(*map(link, set(interfaces.values())), *found)
 
 
-class Ruler:
+class FakeRouting:
     """`ListenerSelector` on a fake routing table that records each lookup."""
 
     def __init__(self) -> None:
-        self.asked: list[bytes] = []
+        self.lookups: list[bytes] = []
         self.now = 0.0
         listeners = dict(enumerate(LISTENERS))
-        self.ways = ListenerSelector(
-            listeners, self.to, lambda: machine(INTERFACES), lambda: self.now
+        self.selector = ListenerSelector(
+            listeners, self.route_to, lambda: address_table(INTERFACES), lambda: self.now
         )
 
-    def to(self, host: bytes) -> KernelRoute:
-        self.asked.append(host)
+    def route_to(self, host: bytes) -> KernelRoute:
+        self.lookups.append(host)
         return ROUTES_BY_HOST.get(host, KernelRoute())
 
     def bits(self, host: bytes) -> int:
-        return self.ways(Address.parse(host, 5060))
+        return self.selector(Address.parse(host, 5060))
 
 
 def test_listeners_on_route_interface_are_selected():
-    ruler = Ruler()
+    ruler = FakeRouting()
     assert ruler.bits(b"10.0.0.9") == 0b0101
     assert ruler.bits(b"198.51.100.1") == 0b1010
     assert ruler.bits(b"127.0.0.9") == 0  # no listener on that interface
@@ -77,7 +77,7 @@ def test_listeners_on_route_interface_are_selected():
 )
 def test_one_interface_may_be_in_two_networks(source, prefix, bits):
     ips = ("10.0.0.5", "10.0.0.6", "10.0.0.7", "203.0.113.5", "198.51.100.5")
-    own = machine(dict.fromkeys(ips, 2), prefix)
+    own = address_table(dict.fromkeys(ips, 2), prefix)
     way = KernelRoute(2, ipaddress.ip_address(source))
     ways = ListenerSelector(dict(enumerate(LISTENERS[:3])), lambda _: way, lambda: own)
     assert ways(Address.parse(b"192.0.2.1", 5060)) == bits
@@ -100,18 +100,18 @@ def test_listener_with_absent_address_does_not_match_missing_route():
 
 
 def test_route_is_cached_for_ten_seconds():
-    ruler = Ruler()
+    ruler = FakeRouting()
     for now in (0.0, 9.9, 10.0, 19.9):
         ruler.now = now
         ruler.bits(b"10.0.0.9")
-    assert len(ruler.asked) == 2
+    assert len(ruler.lookups) == 2
     for number in range(MAX_CACHED_KERNEL_ROUTES + 1):
         ruler.bits(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255))
-    assert len(ruler.ways._listener_bitmask_by_destination) <= MAX_CACHED_KERNEL_ROUTES
+    assert len(ruler.selector._listener_bitmask_by_destination) <= MAX_CACHED_KERNEL_ROUTES
 
 
 def test_new_local_address_is_used_within_seconds():
-    now, machines = [0.0], iter([machine({"10.0.0.5": 2}), machine(INTERFACES)])
+    now, machines = [0.0], iter([address_table({"10.0.0.5": 2}), address_table(INTERFACES)])
     listeners = dict(enumerate(LISTENERS))
     ways = ListenerSelector(listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0])
     assert [ways(LISTENERS[1]) for now[0] in (0.0, 10.0)] == [0b001, 0b101]

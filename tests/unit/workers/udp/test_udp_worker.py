@@ -218,7 +218,7 @@ class Lists:
         self.is_initial_load_done = self.is_published
 
 
-def learnt(
+def run_initial_wait(
     listen: Callable[[], list[Any]],
     lists: tuple[Lists, Lists],
     beaten_at: float = 0.0,
@@ -260,15 +260,15 @@ def test_lists_are_applied_in_iteration_in_which_they_arrive():
             each.is_published = len(turns) > turn
         return turns[-1:]
 
-    assert learnt(listen, lists) == ([0, 1, 2], [])
+    assert run_initial_wait(listen, lists) == ([0, 1, 2], [])
 
 
 def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
     monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", 0.01)
-    said = learnt(list, (Lists(), Lists()), beaten_at=5.0)
+    said = run_initial_wait(list, (Lists(), Lists()), beaten_at=5.0)
     assert said == ([], ["serving before the database is fully loaded"])
     monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", -1.0)
-    assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.EXIT)) == ([], [])
+    assert run_initial_wait(list, (Lists(), Lists()), orders=(None, WorkerCommand.EXIT)) == ([], [])
 
 
 def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
@@ -276,14 +276,14 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
         [b"x"] * (MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2),
         (None, None, None, WorkerCommand.EXIT),
     )
-    found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
+    found = run_initial_wait(waiting.copy, (Lists(), Lists()), orders=orders)
     assert found == ([], [(INBOX_FULL, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2), (
         "drops start with the third batch"
     )
-    assert learnt(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
+    assert run_initial_wait(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
     lists = Lists(), Lists()
     lists[0].is_published = lists[1].is_published = True
-    taken, _ = learnt(lambda: [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP + 2)], lists)
+    taken, _ = run_initial_wait(lambda: [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP + 2)], lists)
     assert taken == [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP)], (
         "the newest datagrams are dropped, as by a full socket"
     )
@@ -294,7 +294,7 @@ def test_latest_gateways_are_loaded_before_first_call():
     lists[0].is_initial_load_done = lists[1].is_initial_load_done = True
     lists[1].apply_updates_from_shared_memory = lambda: found.append("gateways")
     found: list[str] = []
-    learnt(list, lists)
+    run_initial_wait(list, lists)
     assert found == ["gateways"]
 
 
@@ -453,7 +453,7 @@ def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
     assert not should_watch_next_worker(True, 100, 100, 49), "the other datagrams belong to calls"
 
 
-class Counted(dict[int, int]):
+class FakeCounters(dict[int, int]):
     """Counters as a dictionary."""
 
     def get(self, counter: int, _: Any = 0) -> int:  # type: ignore[override]
@@ -477,7 +477,7 @@ def wakes_only_one(poller: select.epoll, fd: int) -> bool:
 
 def test_neighbour_socket_is_polled_only_while_watched(pair):
     ours, theirs = pair
-    counters = Counted()
+    counters = FakeCounters()
     own = SimpleNamespace(anycast_router="siblings")
     turn: Any = SimpleNamespace(
         counters=counters,

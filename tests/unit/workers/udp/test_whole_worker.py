@@ -57,7 +57,7 @@ BYE = (
 )
 BATCH = 64
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
-REFUSES = b"async def on_request(request): request.reply(499)"
+REJECTING_POLICY = b"async def on_request(request): request.reply(499)"
 LOGGING_POLICY = b"""
 async def on_request(request): request.hide(), request.park(), request.change_from()
 async def find_password(user): return None
@@ -359,7 +359,7 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
     child.config = child.config.model_copy(update={"registrar": RegistrarSettings(**registrar)})
     child.prepare_reload(child)()
     assert granted() <= 90
-    file.write_bytes(REFUSES)
+    file.write_bytes(REJECTING_POLICY)
     child.policy_bytecode = compile_script(file)
     commit = child.prepare_reload(child)
     assert granted() <= 90, "not before all processes are ready"
