@@ -18,9 +18,9 @@ from workers.system.version import NEXT_VERSION, git_clone_version
 ROOT = Path(__file__).resolve().parent.parent
 
 
-def run(directory: Path, *words: str) -> subprocess.CompletedProcess[str]:
+def run(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, *words],
+        [sys.executable, *arguments],
         cwd=directory,
         env={**os.environ, "PYTHONPATH": str(directory / "lib")},
         capture_output=True,
@@ -72,9 +72,9 @@ def test_installed_package_works_with_empty_configuration(installed):
 def test_missing_default_policy_gives_clear_error(installed):
     (installed / "s.toml").write_text("")
     script = installed / "lib/workers/conf/routing.py"
-    away = script.rename(installed / "routing.py")
+    moved = script.rename(installed / "routing.py")
     result = run(installed, "-m", "workers", "check", "-c", "s.toml")
-    away.rename(script)
+    moved.rename(script)
     assert result.returncode == 1
     assert result.stderr == (
         f"The routing script {installed}/lib/conf/routing.py cannot be read: "
@@ -160,13 +160,13 @@ def test_failed_build_installs_no_module(clone):
 def test_source_changed_during_build_is_not_cached(clone):
     directory = clone("changing")
     compiler = directory.parent / "cc"
-    said = compiler.read_text()
+    compiler_script = compiler.read_text()
     source = directory / "proxy/numbers.pyx"
     source.write_text("def ten(): return 9 + 1\n")
-    compiler.write_text(said.replace("exec", f"echo '# new' >>{source}\nexec"))
+    compiler.write_text(compiler_script.replace("exec", f"echo '# new' >>{source}\nexec"))
     with pytest.raises(subprocess.CalledProcessError):
         build(directory)
-    compiler.write_text(said)
+    compiler.write_text(compiler_script)
     assert build(directory) == ["numbers"]
 
 
@@ -184,19 +184,19 @@ def test_each_commit_has_its_own_version(tmp_path, monkeypatch):
 
     def commit() -> str:
         subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "x"], check=True)
-        said = subprocess.run([*git, "rev-parse", "HEAD"], check=True, capture_output=True)
-        return said.stdout.decode()[:8]
+        head = subprocess.run([*git, "rev-parse", "HEAD"], check=True, capture_output=True)
+        return head.stdout.decode()[:8]
 
     assert git_clone_version(tmp_path) == ""
     subprocess.run([*git, "init", "-q"], check=True)
     for _ in "12":
-        made = commit()
-        assert git_clone_version(tmp_path) == f"{NEXT_VERSION}.dev0+g{made}", (
+        commit_id = commit()
+        assert git_clone_version(tmp_path) == f"{NEXT_VERSION}.dev0+g{commit_id}", (
             "the clone does not contain the last release"
         )
-    monkeypatch.setattr("workers.system.version.LAST_RELEASE_COMMIT", made)
-    _, made = commit(), commit()
-    assert git_clone_version(tmp_path) == f"{NEXT_VERSION}.dev2+g{made}"
+    monkeypatch.setattr("workers.system.version.LAST_RELEASE_COMMIT", commit_id)
+    _, commit_id = commit(), commit()
+    assert git_clone_version(tmp_path) == f"{NEXT_VERSION}.dev2+g{commit_id}"
     monkeypatch.setenv("PATH", "")
     assert git_clone_version(tmp_path) == "", "without git"
 

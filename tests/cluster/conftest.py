@@ -17,12 +17,12 @@ LoadTestRunner = Callable[..., Completed]
 
 
 @pytest.fixture
-def perform() -> LoadTestRunner:
+def run_load_test() -> LoadTestRunner:
     """Return a function that runs a loadtests module, and skips the test if not permitted."""
 
-    def run(module: str, *words: str) -> Completed:
+    def run(module: str, *arguments: str) -> Completed:
         done = subprocess.run(
-            [sys.executable, "-m", module, *words],
+            [sys.executable, "-m", module, *arguments],
             cwd=ROOT,
             capture_output=True,
             text=True,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 
-def test_generated_client_provisions_both_nodes_and_api_matches_its_document(perform):
+def test_generated_client_provisions_both_nodes_and_api_matches_its_document(run_load_test):
     short = ("--databases=sqlite", "--examples=2", "--phases=fuzzing", "--paths=/users/|/routes/")
-    done = perform("loadtests.reliability.provisioning_api", *short)
+    done = run_load_test("loadtests.reliability.provisioning_api", *short)
     assert done.returncode == 0, done.stdout + done.stderr
     assert json.loads(done.stdout)["sqlite"]["requests"] >= 6  # six operations

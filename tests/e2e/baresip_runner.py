@@ -102,7 +102,7 @@ class Baresip:
         *,
         local: str = "127.0.0.1",
         tone: float = 440.0,
-        answer: str = "manual",
+        answer_mode: str = "manual",
         expires: int = 600,
         outbound: bool = True,
         password: str = "none",
@@ -139,7 +139,7 @@ class Baresip:
         (directory / "accounts").write_text(
             f"<sip:{user}@{self.domain};transport={transport}>;auth_pass={password}"
             f"{route};regint={expires}"
-            f";answermode={answer};audio_codecs=PCMU/8000/1{more}\n"
+            f";answermode={answer_mode};audio_codecs=PCMU/8000/1{more}\n"
         )
         (directory / "contacts").write_text("")
         with (directory / "out.log").open("wb") as out:
@@ -178,8 +178,8 @@ class Baresip:
             head, colon, rest = self._buffer.partition(b":")
             if colon and len(rest) > int(head):
                 self._buffer = rest[int(head) + 1 :]
-                found: dict[str, Any] = json.loads(rest[: int(head)])
-                return found
+                decoded: dict[str, Any] = json.loads(rest[: int(head)])
+                return decoded
             self.control.settimeout(max(0.001, deadline - time.monotonic()))
             try:
                 data = self.control.recv(65_536)
@@ -195,11 +195,11 @@ class Baresip:
         text = json.dumps({"command": name, "params": params, "token": token}).encode()
         self.control.sendall(b"%d:%s," % (len(text), text))
         deadline = time.monotonic() + 20
-        while (got := self._read_object(deadline)) is not None:
-            if got.get("response") and got.get("token") == token:
-                assert got.get("ok"), f"baresip {name} {params}: {got}"
-                return re.sub(r"\x1b\[[0-9;]*m", "", got.get("data") or "")
-            self.events.append(got)
+        while (message := self._read_object(deadline)) is not None:
+            if message.get("response") and message.get("token") == token:
+                assert message.get("ok"), f"baresip {name} {params}: {message}"
+                return re.sub(r"\x1b\[[0-9;]*m", "", message.get("data") or "")
+            self.events.append(message)
         raise AssertionError(f"baresip did not respond to {name}:\n{self.output}")
 
     def wait_event(self, kind: str, timeout: float = 20.0) -> dict[str, Any]:
@@ -210,10 +210,10 @@ class Baresip:
                 if event.get("type") == kind:
                     del self.events[: index + 1]
                     return event
-            if (got := self._read_object(deadline)) is None:
+            if (message := self._read_object(deadline)) is None:
                 seen = [event.get("type") for event in self.events]
                 raise AssertionError(f"{self.user}: no {kind}, saw {seen}\n{self.output}")
-            self.events.append(got)
+            self.events.append(message)
 
     def wait_registered(self, timeout: float = 20.0) -> None:
         """Wait until its account is registered (the event may come before our connection)."""
@@ -242,11 +242,11 @@ class Baresip:
 
     def media_source(self) -> int:
         """Return the source port of the latest incoming RTP stream."""
-        found = re.findall(
+        ports = re.findall(
             r"incoming rtp for 'audio' established, receiving from \S+:(\d+)", self.output
         )
-        assert found, f"{self.user} received no RTP:\n{self.output}"
-        return int(found[-1])
+        assert ports, f"{self.user} received no RTP:\n{self.output}"
+        return int(ports[-1])
 
     def stop(self) -> None:
         """Stop baresip, killing it if necessary, and release its RTP ports."""

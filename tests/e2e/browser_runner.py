@@ -62,8 +62,8 @@ class Browser:
         self.script = bundle()
         self.pages = ThreadingHTTPServer(("127.0.0.1", 0), self.handler())
         threading.Thread(target=self.pages.serve_forever, daemon=True).start()
-        asked = urlencode({"socket": socket, "user": user, "domain": DOMAIN})
-        url = f"http://127.0.0.1:{self.pages.server_port}/?{asked}"
+        query = urlencode({"socket": socket, "user": user, "domain": DOMAIN})
+        url = f"http://127.0.0.1:{self.pages.server_port}/?{query}"
         with (directory / "chromium.log").open("wb") as log:
             self.process = subprocess.Popen(
                 [*CHROMIUM, f"--user-data-dir={directory / 'profile'}", url],
@@ -103,10 +103,10 @@ class Browser:
 
         return Handler
 
-    def expect(self, what: str) -> None:
-        """Assert that the page's next event is `what`."""
-        said = self.events.get(timeout=WAIT_TIMEOUT_S)
-        assert said == what, said
+    def expect(self, expected: str) -> None:
+        """Assert that the page's next event is `expected`."""
+        event = self.events.get(timeout=WAIT_TIMEOUT_S)
+        assert event == expected, event
 
     def stop(self) -> None:
         """Kill the browser's processes and stop the HTTP server."""

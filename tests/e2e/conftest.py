@@ -43,14 +43,14 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture(scope="package", autouse=True)
 def _warm_starts() -> Iterator[None]:
     """Start servers through the fork server, except those in another network namespace."""
-    home, usual = network_namespace_id(), Sipherd.spawn
+    own_namespace, original_spawn = network_namespace_id(), Sipherd.spawn
 
     def spawn(server: Sipherd) -> None:
-        program, *words = server.command()
-        if program == sys.executable and network_namespace_id() == home:
-            server.process = shared_fork_server().start(words, server.log_path)
+        program, *arguments = server.command()
+        if program == sys.executable and network_namespace_id() == own_namespace:
+            server.process = shared_fork_server().start(arguments, server.log_path)
         else:
-            usual(server)
+            original_spawn(server)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Sipherd, "spawn", spawn)
@@ -75,8 +75,8 @@ def run_server(directory: Path, **options: object) -> Iterator[Server]:
         assert server.process.poll() is None, f"the server ended by itself:\n{server.log[-4000:]}"
         status = server.stop()
         assert status == 0, f"exit status {status} after SIGTERM:\n{server.log[-4000:]}"
-        found = [word for word in LOG_ERROR_MARKERS if word in server.log]
-        assert not found, f"{found} in the log:\n{server.log[-6000:]}"
+        markers = [word for word in LOG_ERROR_MARKERS if word in server.log]
+        assert not markers, f"{markers} in the log:\n{server.log[-6000:]}"
     finally:
         server.kill_all_processes()
 

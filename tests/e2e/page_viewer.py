@@ -64,21 +64,21 @@ class Viewer:
                 assert piece, "the browser has exited"
                 self._buffer += piece
             line, _, self._buffer = self._buffer.partition(b"\0")
-            answer = json.loads(line)
-            if answer.get("id") == number:
-                assert "error" not in answer, answer
-                result: dict[str, Any] = answer["result"]
+            response = json.loads(line)
+            if response.get("id") == number:
+                assert "error" not in response, response
+                result: dict[str, Any] = response["result"]
                 return result
 
     def evaluate(self, expression: str) -> Any:
         """Evaluate a JavaScript expression and return its value."""
-        given = {"expression": expression, "returnByValue": True, "awaitPromise": True}
-        return self.send_command("Runtime.evaluate", **given)["result"].get("value")
+        params = {"expression": expression, "returnByValue": True, "awaitPromise": True}
+        return self.send_command("Runtime.evaluate", **params)["result"].get("value")
 
     def wait_for_text(self, text: str) -> None:
         """Wait until the page shows `text`."""
-        shown = f"(document.body?.innerText ?? '').includes({json.dumps(text)})"
-        wait_for(lambda: self.evaluate(shown), WAIT_TIMEOUT_S)
+        condition = f"(document.body?.innerText ?? '').includes({json.dumps(text)})"
+        wait_for(lambda: self.evaluate(condition), WAIT_TIMEOUT_S)
 
     def open(self, url: str) -> None:
         """Navigate to a URL and wait until it has loaded."""
@@ -94,9 +94,9 @@ class Viewer:
 
     def press(self, key: str, code: int, text: str = "") -> None:
         """Press and release one key."""
-        what = {"key": key, "windowsVirtualKeyCode": code, "text": text}
-        self.send_command("Input.dispatchKeyEvent", type="keyDown", **what)
-        self.send_command("Input.dispatchKeyEvent", type="keyUp", **what)
+        key_event = {"key": key, "windowsVirtualKeyCode": code, "text": text}
+        self.send_command("Input.dispatchKeyEvent", type="keyDown", **key_event)
+        self.send_command("Input.dispatchKeyEvent", type="keyUp", **key_event)
 
     def screenshot(self, width: int, height: int, scheme: str = "light") -> bytes:
         """Return a PNG screenshot at this size, asserting that there is no horizontal scrolling."""

@@ -32,9 +32,9 @@ class Statistics:
 
     def check(self, calls: int) -> Statistics:
         """Assert that all `calls` succeeded, none failed, and SIPp exited with status 0."""
-        said = f"{self}\n{self.errors}"
-        assert self.exit_status == 0, said
-        assert (self.successful, self.failed) == (calls, 0), said
+        details = f"{self}\n{self.errors}"
+        assert self.exit_status == 0, details
+        assert (self.successful, self.failed) == (calls, 0), details
         return self
 
 

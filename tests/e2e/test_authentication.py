@@ -51,16 +51,16 @@ def test_sipp_registers_only_with_correct_password(
         guess = ("-au", user, "-ap", password, "-auth_uri", "example.com")
         sipp("register_refused", calls=5, rate=50, user=user, options=guess).wait().check(5)
     assert set(sipherd.bindings()) == {"alice@example.com"}
-    found = sipherd.statistics("sipherd:")
-    assert found["sipherd:auth_wrong"] == 15
-    assert found["sipherd:internal_errors"] == 0
+    statistics = sipherd.statistics("sipherd:")
+    assert statistics["sipherd:auth_wrong"] == 15
+    assert statistics["sipherd:internal_errors"] == 0
 
 
 def test_sipp_refreshes_and_unregisters_with_the_password(
     sipherd: Sipherd, sipp: Callable[..., Sipp]
 ) -> None:
-    known = ("-au", "bob", "-ap", PASSWORD, "-auth_uri", "example.com", "-d", "20")
-    sipp("register_digest", calls=5, rate=50, user="bob", options=known).wait().check(5)
+    auth_options = ("-au", "bob", "-ap", PASSWORD, "-auth_uri", "example.com", "-d", "20")
+    sipp("register_digest", calls=5, rate=50, user="bob", options=auth_options).wait().check(5)
     assert not sipherd.bindings().get("bob@example.com")
 
 
@@ -98,7 +98,9 @@ def test_500_wrong_passwords_are_all_rejected(guesser: GuesserFactory) -> None:
     assert statuses == {401}
 
 
-def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, guesser: GuesserFactory) -> None:
+def test_replayed_credentials_are_rejected_by_every_worker(
+    sipherd: Sipherd, guesser: GuesserFactory
+) -> None:
     """The credentials are replayed with other Call-IDs, which other workers own."""
     alice = guesser("alice")
     assert alice.guess(PASSWORD, 0) == 200
@@ -110,9 +112,9 @@ def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, gue
 def test_hung_database_serves_cached_users_and_gives_others_503(
     sipherd: Sipherd, guesser: GuesserFactory
 ) -> None:
-    known, stranger = guesser("alice"), guesser("carol")
-    assert known.guess(PASSWORD, 0) == 200
-    stranger.send_credentials()
+    cached_user, uncached_user = guesser("alice"), guesser("carol")
+    assert cached_user.guess(PASSWORD, 0) == 200
+    uncached_user.send_credentials()
     (storage,) = [
         pid
         for pid in processes.child_pids(sipherd.pid)
@@ -120,9 +122,9 @@ def test_hung_database_serves_cached_users_and_gives_others_503(
     ]
     os.kill(storage, signal.SIGSTOP)
     try:
-        assert stranger.guess(PASSWORD, 0) == 503
+        assert uncached_user.guess(PASSWORD, 0) == 503
         for number in range(20):
-            assert known.guess(PASSWORD, number) == 200
+            assert cached_user.guess(PASSWORD, number) == 200
     finally:
         os.kill(storage, signal.SIGCONT)
-    assert wait_until(lambda: stranger.guess("guess", 0) == 401, 20, 0.2)
+    assert wait_until(lambda: uncached_user.guess("guess", 0) == 401, 20, 0.2)

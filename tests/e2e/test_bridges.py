@@ -27,21 +27,21 @@ def phones(party) -> Callable[[str], list[Party]]:
     """A factory of three registered phones."""
 
     def make(mark: str) -> list[Party]:
-        made = [party(name + mark) for name in ("ann", "bob", "c")]
-        for each in made:
+        parties = [party(name + mark) for name in ("ann", "bob", "c")]
+        for each in parties:
             each.register()
-        return made
+        return parties
 
     return make
 
 
 @pytest.fixture
-def talking(phones) -> Callable[[str], tuple[list[Party], Dialog]]:
+def phones_in_call(phones) -> Callable[[str], tuple[list[Party], Dialog]]:
     """A factory of three registered phones, with a call from the first to the second."""
 
     def make(mark: str) -> tuple[list[Party], Dialog]:
-        made = phones(mark)
-        return made, made[0].establish_call_with_party(made[1])[0]
+        parties = phones(mark)
+        return parties, parties[0].establish_call_with_party(parties[1])[0]
 
     return make
 
@@ -56,29 +56,29 @@ def end(server: Sipherd, call: str) -> None:
 
 def session(server: Sipherd, party: Party) -> dict:
     """Return the b2b_list entry of the session that includes a party."""
-    found = server.ctl("b2b_list")["Tuples"]
-    return next(each for each in found if party.user in str(each["BRIDGE_ENTITIES"]))
+    sessions = server.ctl("b2b_list")["Tuples"]
+    return next(each for each in sessions if party.user in str(each["BRIDGE_ENTITIES"]))
 
 
-def test_leg_can_be_bridged_repeatedly(sipherd, talking):
-    (ann, bob, carl), ours = talking("-again")
-    bridge(sipherd, ours.call_id, f"sip:{carl.user}@example.com")
+def test_leg_can_be_bridged_repeatedly(sipherd, phones_in_call):
+    (ann, bob, carl), dialog = phones_in_call("-again")
+    bridge(sipherd, dialog.call_id, f"sip:{carl.user}@example.com")
     carl.expect("INVITE", "m=audio")
     carl.expect("ACK")
     ann.expect("INVITE", "m=audio")
     bob.expect("BYE")
     assert not bob.received_requests("NOTIFY")
-    ann.wait_until_bridged(ours, carl)
+    ann.wait_until_bridged(dialog, carl)
 
     expect_bridged(sipherd, carl)
-    shown = session(sipherd, carl)
-    first, second = shown["BRIDGE_ENTITIES"]
-    assert (shown["state"], first["type"], second["type"]) == (4, 0, 1)
+    entry = session(sipherd, carl)
+    first, second = entry["BRIDGE_ENTITIES"]
+    assert (entry["state"], first["type"], second["type"]) == (4, 0, 1)
     assert (first["key"], second["key"]) == (second["peer"], first["peer"])
 
     # Now Carl stays in the call and Ann is replaced.
-    (dora, emil, _), theirs = talking("-other")
-    bridge(sipherd, shown["key"], f"sip:{dora.user}@example.com", flag=1)
+    (dora, emil, _), other_dialog = phones_in_call("-other")
+    bridge(sipherd, entry["key"], f"sip:{dora.user}@example.com", flag=1)
     dora.expect("INVITE", "m=audio")  # Carl's stored SDP is the offer
     dora.expect("ACK")
     ann.expect("BYE")
@@ -87,39 +87,39 @@ def test_leg_can_be_bridged_repeatedly(sipherd, talking):
     end(sipherd, session(sipherd, carl)["key"])
     dora.expect("BYE")
     carl.expect("BYE")
-    dora.wait_until_bridged(theirs, emil)  # Dora's other call continues
+    dora.wait_until_bridged(other_dialog, emil)  # Dora's other call continues
 
 
-def test_original_call_continues_if_bridge_target_fails(sipherd, talking):
-    (ann, bob, _), ours = talking("-alone")
-    bridge(sipherd, ours.call_id, "sip:nobody@example.com")
+def test_original_call_continues_if_bridge_target_fails(sipherd, phones_in_call):
+    (ann, bob, _), dialog = phones_in_call("-alone")
+    bridge(sipherd, dialog.call_id, "sip:nobody@example.com")
     assert wait_until(lambda: not sipherd.ctl("b2b_list")["Tuples"], 10.0)
-    ann.wait_until_bridged(ours, bob)
+    ann.wait_until_bridged(dialog, bob)
     assert not ann.received_requests("BYE") + bob.received_requests("BYE")
 
 
-def test_ringing_bridge_target_is_cancelled_when_call_ends(sipherd, talking):
-    (ann, bob, _), ours = talking("-early")
+def test_ringing_bridge_target_is_cancelled_when_call_ends(sipherd, phones_in_call):
+    (ann, bob, _), dialog = phones_in_call("-early")
     with Phone("dora", (sipherd.host, sipherd.port)) as dora:
         dora.register()
-        bridge(sipherd, ours.call_id, "sip:dora@example.com")
+        bridge(sipherd, dialog.call_id, "sip:dora@example.com")
         dora.respond(dora.expect(method="INVITE"), 180, "Ringing")
         with pytest.raises(ServerFailed, match="already in progress"):
-            bridge(sipherd, ours.call_id, "sip:nobody@example.com")
+            bridge(sipherd, dialog.call_id, "sip:nobody@example.com")
         assert session(sipherd, ann)["state"] == 3
-        end(sipherd, ours.call_id)
+        end(sipherd, dialog.call_id)
         dora.expect(method="CANCEL")
     ann.expect("BYE")
     bob.expect("BYE")
 
 
-def test_invalid_bridge_parameters_are_rejected(sipherd, talking):
-    _, ours = talking("-refused")
+def test_invalid_bridge_parameters_are_rejected(sipherd, phones_in_call):
+    _, dialog = phones_in_call("-refused")
     for uri in ("carl", "tel:123", "sip:carl@example.com\r\nX: y", "sip:c@example.com?Replaces=1"):
         with pytest.raises(ServerFailed, match="Invalid uri"):
-            bridge(sipherd, ours.call_id, uri)
+            bridge(sipherd, dialog.call_id, uri)
     with pytest.raises(ServerFailed, match="Invalid 'flag'"):
-        bridge(sipherd, ours.call_id, "sip:carl@example.com", flag=2)
+        bridge(sipherd, dialog.call_id, "sip:carl@example.com", flag=2)
     for name in ("nobody", "a;b;c"):
         with pytest.raises(ServerFailed, match="B2B session not found"):
             end(sipherd, name)
@@ -145,17 +145,19 @@ CONNECT_STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("who", "moment", "what"), CONNECT_STEPS)
-def test_trigger_scenario_connects_two_parties(sipherd, phones, who, moment, what):
+@pytest.mark.parametrize(("party_name", "when", "request"), CONNECT_STEPS)
+def test_trigger_scenario_connects_two_parties(sipherd, phones, party_name, when, request):
     """The parties are connected even if all workers are killed at any one step."""
-    ann, _, carl = phones(f"-start-{CONNECT_STEPS.index((who, moment, what))}")
-    death = WorkerCrash(sipherd, ann if who == "ann" else carl, moment, what) if moment else None
+    ann, _, carl = phones(f"-start-{CONNECT_STEPS.index((party_name, when, request))}")
+    crash = (
+        WorkerCrash(sipherd, ann if party_name == "ann" else carl, when, request) if when else None
+    )
     connect(sipherd, ann, carl)
-    called = carl.expect("INVITE", "m=audio")  # with Ann's SDP
-    assert called.get("From").startswith(f'"Ann" <sip:{ann.user}@example.com>')
+    invite = carl.expect("INVITE", "m=audio")  # with Ann's SDP
+    assert invite.get("From").startswith(f'"Ann" <sip:{ann.user}@example.com>')
     carl.expect("ACK")
-    if death is not None:
-        death.wait()
+    if crash is not None:
+        crash.wait()
     ann.wait_until_bridged(ann.incoming_dialog(), carl)
     carl.hang_up(carl.incoming_dialog(), ann)
     assert [len(each.received_requests("INVITE")) for each in (ann, carl)] == [2, 1]
@@ -180,19 +182,21 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("who", "moment", "what"), STEPS)
-def test_bridging_survives_worker_crash_at_each_step(sipherd, talking, who, moment, what):
+@pytest.mark.parametrize(("party_name", "when", "request"), STEPS)
+def test_bridging_survives_worker_crash_at_each_step(
+    sipherd, phones_in_call, party_name, when, request
+):
     """All workers are killed at the given step."""
-    parties, ours = talking(f"-{STEPS.index((who, moment, what))}")
+    parties, dialog = phones_in_call(f"-{STEPS.index((party_name, when, request))}")
     ann, bob, carl = parties
-    death = WorkerCrash(sipherd, parties[["ann", "bob", "c"].index(who)], moment, what)
-    bridge(sipherd, ours.call_id, f"sip:{carl.user}@example.com")
+    crash = WorkerCrash(sipherd, parties[["ann", "bob", "c"].index(party_name)], when, request)
+    bridge(sipherd, dialog.call_id, f"sip:{carl.user}@example.com")
     carl.expect("INVITE", "m=audio")
     carl.expect("ACK")
     bob.expect("BYE")
-    death.wait()
+    crash.wait()
     assert len(carl.received_requests("INVITE")) == 1
-    ann.wait_until_bridged(ours, carl)
-    end(sipherd, ours.call_id)
+    ann.wait_until_bridged(dialog, carl)
+    end(sipherd, dialog.call_id)
     ann.expect("BYE")
     carl.expect("BYE")

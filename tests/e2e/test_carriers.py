@@ -51,9 +51,12 @@ class Carriers:
         """Return the gateway settings, with a DNS server that never responds."""
         script = self.directory / "carriers.py"
         script.write_text(POLICY)
-        places = {name: f"127.0.0.1:{port}" for name, port in self.north.items()}
-        places["unknown"] = "carrier.invalid"
-        sets = [GATEWAY_SET_TEMPLATE.format(name=name, north=at, south=self.south) for name, at in places.items()]
+        addresses = {name: f"127.0.0.1:{port}" for name, port in self.north.items()}
+        addresses["unknown"] = "carrier.invalid"
+        sets = [
+            GATEWAY_SET_TEMPLATE.format(name=name, north=at, south=self.south)
+            for name, at in addresses.items()
+        ]
         resolver = f'[resolver]\nnameservers = ["127.0.0.1:{free_port()}"]\n'
         return f'[routing]\nscript = "{script}"\n{resolver}' + "".join(sets)
 

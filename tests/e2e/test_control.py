@@ -12,9 +12,9 @@ from loadtests.nodes.servers import ServerFailed, Sipherd
 pytestmark = pytest.mark.ours
 
 
-def ctl(server: Sipherd, method: str, *words: str) -> Any:
+def ctl(server: Sipherd, method: str, *arguments: str) -> Any:
     """Run `sipherd ctl` and return its parsed JSON output."""
-    done = server.run_command("ctl", "-c", str(server.config_path), method, *words)
+    done = server.run_command("ctl", "-c", str(server.config_path), method, *arguments)
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)
 
@@ -24,10 +24,10 @@ def test_ul_dump_and_ul_show_contact_list_binding(sipherd, phone):
     carol.register(1800, contact=f"{carol.contact};q=0.7")
     table = ctl(sipherd, "ul_dump")["Domains"][0]
     assert table["name"] == "location"
-    shown = ctl(sipherd, "ul_show_contact", "table_name=location", "aor=carol@example.com")
-    assert shown["AOR"] in {"carol", "carol@example.com"}
-    assert [row["AOR"] for row in table["AORs"]].count(shown["AOR"]) == 1
-    (contact,) = shown["Contacts"]
+    result = ctl(sipherd, "ul_show_contact", "table_name=location", "aor=carol@example.com")
+    assert result["AOR"] in {"carol", "carol@example.com"}
+    assert [row["AOR"] for row in table["AORs"]].count(result["AOR"]) == 1
+    (contact,) = result["Contacts"]
     assert contact["Contact"] == f"sip:carol@{carol.address}"
     assert contact["Callid"] == f"reg-carol@{carol.address}"
     assert contact["Cseq"] == 1

@@ -70,10 +70,10 @@ class Prometheus:
         self.address = f"127.0.0.1:{free_port()}"
         file = directory / "prometheus.yml"
         file.write_text(PROMETHEUS_CONFIG.replace("TARGETS", json.dumps(targets)[1:-1]))
-        words = (f"--config.file={file}", f"--storage.tsdb.path={directory / 'series'}")
+        arguments = (f"--config.file={file}", f"--storage.tsdb.path={directory / 'series'}")
         with (directory / "prometheus.log").open("wb") as log:
             self.process = subprocess.Popen(
-                ["prometheus", *words, f"--web.listen-address={self.address}"], stderr=log
+                ["prometheus", *arguments, f"--web.listen-address={self.address}"], stderr=log
             )
 
     def query(self, expression: str, at: float = 0.0) -> list[dict[str, Any]]:
@@ -81,11 +81,11 @@ class Prometheus:
         query = urlencode({"query": expression, "time": at or time.time()})
         url = f"http://{self.address}/api/v1/query?{query}"
         try:
-            with urllib.request.urlopen(url, timeout=20) as answer:
-                found = json.load(answer)["data"]["result"]
+            with urllib.request.urlopen(url, timeout=20) as response:
+                series = json.load(response)["data"]["result"]
         except OSError:  # still starting
             return []
-        return [each["metric"] | {"value": float(each["value"][1])} for each in found]
+        return [each["metric"] | {"value": float(each["value"][1])} for each in series]
 
     def stop(self) -> None:
         self.process.terminate()
@@ -116,62 +116,64 @@ class MonitoredCluster:
         self.caller = stack.enter_context(Phone("caller", (self.nodes[0].host, self.nodes[0].port)))
         self.carrier.server = self.caller.server
 
-    def call(self, refusal: int = 0) -> None:
+    def call(self, reject_status: int = 0) -> None:
         """Make a call that the carrier answers or rejects; a concurrent second call gets 486."""
         caller, carrier = self.caller, self.carrier
         invite = caller.invite("4930111")
         caller.send(invite)
         packet = carrier.expect(method="INVITE")
-        if refusal:
-            carrier.respond(packet, refusal, "No")
-            caller.ack_failure(invite, caller.expect(refusal, "INVITE"))
+        if reject_status:
+            carrier.respond(packet, reject_status, "No")
+            caller.ack_failure(invite, caller.expect(reject_status, "INVITE"))
             carrier.expect(method="ACK")
             return
         carrier.respond(packet, 200, "OK", body=SDP)
-        answer = caller.acknowledge(invite)
+        response = caller.acknowledge(invite)
         carrier.expect(method="ACK")
         another = caller.invite("4930112")
         caller.send(another)
         caller.ack_failure(another, caller.expect(486, "INVITE"))
-        hang_up(carrier, caller, carrier, (invite, packet, answer))
+        hang_up(carrier, caller, carrier, (invite, packet, response))
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]:
     with ExitStack() as stack:
         yield MonitoredCluster(tmp_path_factory.mktemp("place"), stack)
 
 
 def panels() -> dict[str, list[str]]:
     """Return each panel's queries, with Grafana's variables substituted."""
-    found = {}
+    queries_by_title = {}
     for panel in json.loads((PROJECT_ROOT / "conf" / "grafana.json").read_text())["panels"]:
-        asked = [target["expr"] for target in panel["targets"]]
+        queries = [target["expr"] for target in panel["targets"]]
         for name, value in VARIABLES.items():
-            asked = [each.replace(name, value) for each in asked]
-        found[panel["title"]] = asked
-    return found
+            queries = [each.replace(name, value) for each in queries]
+        queries_by_title[panel["title"]] = queries
+    return queries_by_title
 
 
-def test_every_grafana_panel_has_data(place):
-    ask = place.prometheus.query
+def test_every_grafana_panel_has_data(cluster):
+    ask = cluster.prometheus.query
     wait_for(lambda: len(ask("count_over_time(sipherd_peer_up[1m]) > 1")) == 2)
     for round in (1, 2):  # a new counter needs a second value to show an increase
-        place.call()
-        place.call(refusal=403)
+        cluster.call()
+        cluster.call(reject_status=403)
         wait_for(lambda: ask(f"sipherd_gateway_attempts_total == {2 * round}"))  # noqa: B023
     # A late scrape leaves a gap, so all panels are queried at one time without a gap.
     whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2"
     ask = partial(ask, at=wait_for(lambda: ask(whole, at := time.time() - 1) and at))
-    drawn = {title: [ask(each) for each in asked] for title, asked in panels().items()}
-    assert [title for title, series in drawn.items() if not any(series)] == []
-    (ratio,) = drawn["Answer-seizure ratio"][0]
+    series_by_title = {
+        title: [ask(each) for each in queries] for title, queries in panels().items()
+    }
+    assert [title for title, series in series_by_title.items() if not any(series)] == []
+    (ratio,) = series_by_title["Answer-seizure ratio"][0]
     assert (ratio["gateway"], ratio["value"]) == ("north", 0.5)
-    (failures,) = drawn["Gateway failures by status code"][0]
+    (failures,) = series_by_title["Gateway failures by status code"][0]
     assert failures["code"] == "403"
     assert failures["value"] > 0
-    for who in ("gateway", "limit"):
-        assert ask(f"rate(sipherd_refusals_{who}_total[1m]) > 0"), who
-    calls, capacity = drawn["Concurrent calls per gateway"]
+    for label in ("gateway", "limit"):
+        assert ask(f"rate(sipherd_refusals_{label}_total[1m]) > 0"), label
+    calls, capacity = series_by_title["Concurrent calls per gateway"]
     assert {each["value"] for each in capacity} == {20}
     assert len(calls) == 2

@@ -22,8 +22,8 @@ def registered_pair(phone: MakePhone, local: str = "127.0.0.1") -> tuple[Phone, 
 
 def test_call_is_record_routed_and_forwarded_faithfully(phone):
     alice, bob = registered_pair(phone)
-    odd = "x-UnKnown:  kept   as it is \r\nSupported: 100rel,  timer\r\n"
-    invite = alice.invite("bob", odd)
+    unusual_headers = "x-UnKnown:  kept   as it is \r\nSupported: 100rel,  timer\r\n"
+    invite = alice.invite("bob", unusual_headers)
     alice.send(invite)
     received = bob.expect(method="INVITE")
     assert received.uri == f"sip:bob@{bob.address}"
@@ -33,13 +33,13 @@ def test_call_is_record_routed_and_forwarded_faithfully(phone):
     assert received.get("Max-Forwards") == "69"
     assert ";lr" in received.get("Record-Route")
     bob.respond(received, 200, "OK", body=SDP)
-    answer = alice.expect(200, "INVITE")
-    assert len(answer.all("Via")) == 1
-    assert answer.body == SDP
-    alice.send(alice.build_in_dialog_request("ACK", invite, answer, 1))
+    response = alice.expect(200, "INVITE")
+    assert len(response.all("Via")) == 1
+    assert response.body == SDP
+    alice.send(alice.build_in_dialog_request("ACK", invite, response, 1))
     ack = bob.expect(method="ACK")
     assert not ack.all("Route")
-    hang_up(alice, alice, bob, (invite, received, answer))
+    hang_up(alice, alice, bob, (invite, received, response))
 
 
 def test_call_over_ipv6(phone):
@@ -97,10 +97,10 @@ def test_2xx_retransmissions_are_forwarded(phone):
     received = bob.expect(method="INVITE")
     for _ in range(3):
         bob.respond(received, 200, "OK", body=SDP)
-        answer = alice.expect(200, "INVITE")
-    alice.send(alice.build_in_dialog_request("ACK", invite, answer, 1))
+        response = alice.expect(200, "INVITE")
+    alice.send(alice.build_in_dialog_request("ACK", invite, response, 1))
     bob.expect(method="ACK")
-    hang_up(alice, alice, bob, (invite, received, answer))
+    hang_up(alice, alice, bob, (invite, received, response))
 
 
 def test_cancel_before_ringing_waits_for_a_provisional(phone):
@@ -131,14 +131,14 @@ def test_parallel_fork_cancels_unanswered_branch(phone):
     mobile.respond(at_mobile, 180, "Ringing", tag="mobile")
     alice.expect(180, "INVITE")
     mobile.respond(at_mobile, 200, "OK", tag="mobile", body=SDP)
-    answer = alice.expect(200, "INVITE")
-    assert answer.tag("To") == "mobile"
+    response = alice.expect(200, "INVITE")
+    assert response.tag("To") == "mobile"
     desk.respond(desk.expect(method="CANCEL"), 200, "OK")
     desk.respond(at_desk, 487, "Request Terminated", tag="desk")
     desk.expect(method="ACK")
-    alice.send(alice.build_in_dialog_request("ACK", invite, answer, 1))
+    alice.send(alice.build_in_dialog_request("ACK", invite, response, 1))
     mobile.expect(method="ACK")
-    hang_up(alice, alice, mobile, (invite, at_mobile, answer))
+    hang_up(alice, alice, mobile, (invite, at_mobile, response))
     mobile.register(0, call_id="the-mobile")
 
 
@@ -171,12 +171,12 @@ def ping_and_collect_non_sip(phone: Phone) -> list[bytes]:
     The 200 shows that the server has processed everything sent earlier.
     """
     phone.send(phone.request("OPTIONS"))
-    said = []
+    datagrams = []
     while (data := phone.receive_raw(WAIT_TIMEOUT_S)) is not None and not data.startswith(b"SIP/"):
-        said.append(data)
+        datagrams.append(data)
     assert data is not None
     assert (Packet(data).status, Packet(data).method) == (200, "OPTIONS"), data
-    return said
+    return datagrams
 
 
 def all_non_sip_replies(phone: Phone) -> list[bytes]:
@@ -188,10 +188,10 @@ def test_options_gets_200(phone):
     for local in ("127.0.0.1", "::1"):
         caller = phone("pinger", local)
         caller.send(caller.request("OPTIONS"))
-        answer = caller.expect(200, "OPTIONS")
-        assert answer.get("Call-ID").endswith(caller.address)
-        assert answer.tag("To")
-        assert f";rport={caller.address.rpartition(':')[2]}" in answer.get("Via")
+        response = caller.expect(200, "OPTIONS")
+        assert response.get("Call-ID").endswith(caller.address)
+        assert response.tag("To")
+        assert f";rport={caller.address.rpartition(':')[2]}" in response.get("Via")
 
 
 def test_crlf_keepalives_are_not_logged(server, phone):
@@ -214,26 +214,26 @@ def test_stun_binding_is_answered_or_ignored(server, phone):
     transaction = bytes(range(12))
     for body in (b"", struct.pack("!HHI", 0x8022, 4, 0)):
         alice.send(struct.pack("!HHI", 1, len(body), STUN_COOKIE) + transaction + body)
-    for answer in all_non_sip_replies(alice):
-        kind, length, cookie = struct.unpack_from("!HHI", answer)
-        assert (kind, length, cookie) == (0x0101, len(answer) - 20, STUN_COOKIE)
-        assert answer[8:20] == transaction
-        assert mapped_address(answer) == alice.sock.getsockname()
+    for response in all_non_sip_replies(alice):
+        kind, length, cookie = struct.unpack_from("!HHI", response)
+        assert (kind, length, cookie) == (0x0101, len(response) - 20, STUN_COOKIE)
+        assert response[8:20] == transaction
+        assert mapped_address(response) == alice.sock.getsockname()
     assert server.log == before
 
 
-def mapped_address(answer: bytes) -> tuple[str, int]:
+def mapped_address(response: bytes) -> tuple[str, int]:
     """Return the XOR-MAPPED-ADDRESS of a STUN binding response (RFC 5389 §15.2)."""
     offset = 20
-    while offset < len(answer):
-        kind, length = struct.unpack_from("!HH", answer, offset)
+    while offset < len(response):
+        kind, length = struct.unpack_from("!HH", response, offset)
         if kind == 0x0020:
-            _, family, port, host = struct.unpack_from("!BBHI", answer, offset + 4)
+            _, family, port, host = struct.unpack_from("!BBHI", response, offset + 4)
             assert family == 1
             plain = struct.pack("!I", host ^ STUN_COOKIE)
             return socket.inet_ntoa(plain), port ^ (STUN_COOKIE >> 16)
         offset += 4 + (length + 3) // 4 * 4
-    raise AssertionError(f"no XOR-MAPPED-ADDRESS in {answer!r}")
+    raise AssertionError(f"no XOR-MAPPED-ADDRESS in {response!r}")
 
 
 def test_server_survives_truncated_stun(phone):

@@ -40,9 +40,9 @@ def test_large_request_is_sent_over_tcp(server):
         Phone("large", (server.host, server.port)) as caller,
     ):
         caller.send(caller.invite(f"sip:1@127.0.0.1:{port}", LONG_HEADER))
-        got = first_bytes(carrier)
-        assert got.method == "INVITE"
-        assert got.get("Via").startswith("SIP/2.0/TCP")
+        data = first_bytes(carrier)
+        assert data.method == "INVITE"
+        assert data.get("Via").startswith("SIP/2.0/TCP")
 
 
 def test_request_within_size_limit_stays_on_udp(server):
@@ -51,7 +51,9 @@ def test_request_within_size_limit_stays_on_udp(server):
         socket.create_server(carrier.sock.getsockname()) as listener,
         Phone("caller", (server.host, server.port)) as caller,
     ):
-        invite = caller.invite(f"sip:1@{carrier.address}", LONG_HEADER.replace("y" * LIMIT, "y" * 2_000))
+        invite = caller.invite(
+            f"sip:1@{carrier.address}", LONG_HEADER.replace("y" * LIMIT, "y" * 2_000)
+        )
         caller.send(invite)
         carrier.respond(carrier.expect(method="INVITE"), 486, "Busy Here")
         assert caller.expect(486, "INVITE")

@@ -55,9 +55,9 @@ def test_bye_reaches_reconnected_phone(server: tuple[Sipherd, int], lost: str, e
     ):
         caller.register()
         callee.register()
-        made = establish_call(caller, callee)
+        call = establish_call(caller, callee)
         break_connection(lost, node, caller, callee)
-        hang_up(caller if ends == "caller" else callee, caller, callee, made)
+        hang_up(caller if ends == "caller" else callee, caller, callee, call)
 
 
 @pytest.mark.parametrize("lost", ["caller", "callee", "server"])

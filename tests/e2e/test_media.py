@@ -61,9 +61,9 @@ class HomeNetworks(NamespaceNetwork):
     def _create_namespaces(self) -> None:
         if not shutil.which("nft"):
             raise NamespacesNotPermitted("nft is missing (nftables)")
-        for who in (PHONES_NAMESPACE, *self.nodes):
-            run_ip_command("netns", "add", self.namespace_name(who))
-            self.run_ip_command(who, "link", "set", "lo", "up")
+        for namespace in (PHONES_NAMESPACE, *self.nodes):
+            run_ip_command("netns", "add", self.namespace_name(namespace))
+            self.run_ip_command(namespace, "link", "set", "lo", "up")
         self.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{PUBLIC_IP}/32", "dev", "lo")
         for node in self.nodes:
             router = f"router{node}"
@@ -81,9 +81,9 @@ class HomeNetworks(NamespaceNetwork):
         """Connect two namespaces with a veth pair."""
         peer = ["peer", "name", its, "netns", self.namespace_name(other)]
         self.run_ip_command(one, "link", "add", device, "type", "veth", *peer)
-        for who, end, port in ((one, 1, device), (other, 2, its)):
-            self.run_ip_command(who, "addr", "add", f"{net}.{end}/24", "dev", port)
-            self.run_ip_command(who, "link", "set", port, "up")
+        for namespace, end, port in ((one, 1, device), (other, 2, its)):
+            self.run_ip_command(namespace, "addr", "add", f"{net}.{end}/24", "dev", port)
+            self.run_ip_command(namespace, "link", "set", port, "up")
 
     def is_receiving_rtp(self, node: int) -> bool:
         """Return True if RTP (50 packets per second) is arriving at a home."""
@@ -104,34 +104,38 @@ class HomeNetworks(NamespaceNetwork):
 
 
 @pytest.fixture
-def homes() -> Iterator[HomeNetworks]:
+def home_networks() -> Iterator[HomeNetworks]:
     try:
-        with HomeNetworks() as made, made.in_namespace(PHONES_NAMESPACE):
-            yield made
+        with HomeNetworks() as networks, networks.in_namespace(PHONES_NAMESPACE):
+            yield networks
     except NamespacesNotPermitted as error:
         pytest.skip(str(error))
 
 
 @pytest.fixture
-def engine(homes: HomeNetworks, tmp_path: Path) -> Iterator[Rtpengine]:
-    with Rtpengine(tmp_path, PUBLIC_IP) as engine:
-        yield engine
+def relay(home_networks: HomeNetworks, tmp_path: Path) -> Iterator[Rtpengine]:
+    with Rtpengine(tmp_path, PUBLIC_IP) as relay:
+        yield relay
 
 
 @pytest.fixture
-def server(homes: HomeNetworks, engine: Rtpengine, tmp_path: Path) -> Iterator[Sipherd]:
+def server(home_networks: HomeNetworks, relay: Rtpengine, tmp_path: Path) -> Iterator[Sipherd]:
     """A server with the shipped residential example plus an rtpengine setting."""
     server = Sipherd(tmp_path)
     server.host = PUBLIC_IP
     examples = PROJECT_ROOT / "conf" / "examples"
     text = (examples / "residential.toml").read_text()
     text = text.replace("127.0.0.1:5060", f"{PUBLIC_IP}:{server.port}")
-    text += f'\n[media]\nrtpengine = ["{engine.address}"]\n'
+    text += f'\n[media]\nrtpengine = ["{relay.address}"]\n'
     server.config_path.write_text(text)
     shutil.copy(examples / "residential.py", tmp_path)
-    for words in (("create",), ("add-user", "alice@example.com"), ("add-user", "bob@example.com")):
+    for arguments in (
+        ("create",),
+        ("add-user", "alice@example.com"),
+        ("add-user", "bob@example.com"),
+    ):
         done = server.run_command(
-            "db", *words, "-c", str(server.config_path), text=PASSWORD, timeout=120
+            "db", *arguments, "-c", str(server.config_path), text=PASSWORD, timeout=120
         )
         assert done.returncode == 0, done.stderr
     with server:
@@ -139,11 +143,11 @@ def server(homes: HomeNetworks, engine: Rtpengine, tmp_path: Path) -> Iterator[S
 
 
 @pytest.fixture
-def phones(homes: HomeNetworks, server: Sipherd, tmp_path: Path) -> Iterator[list[Baresip]]:
+def phones(home_networks: HomeNetworks, server: Sipherd, tmp_path: Path) -> Iterator[list[Baresip]]:
     with ExitStack() as stack:
-        made = []
+        softphones = []
         for node, user, tone in ((1, "alice", 440.0), (2, "bob", 700.0)):
-            with homes.in_namespace(node):
+            with home_networks.in_namespace(node):
                 phone = Baresip(
                     tmp_path / user,
                     user,
@@ -155,21 +159,21 @@ def phones(homes: HomeNetworks, server: Sipherd, tmp_path: Path) -> Iterator[lis
                 )
             stack.callback(phone.stop)
             phone.wait_registered()
-            made.append(phone)
-        yield made
+            softphones.append(phone)
+        yield softphones
 
 
 def assert_two_way_audio(phones: list[Baresip]) -> None:
     """Assert that both phones receive each other's tone from now on."""
     since = [(phone.recording(), phone.recording().stat().st_size) for phone in phones]
     for phone, other, before in zip(phones, phones[::-1], since, strict=True):
-        heard = wait_until(
+        has_audio = wait_until(
             lambda p=phone, o=other, b=before: p.has_received_tone(o.tone, b), 20, 0.1
         )
-        assert heard, phone.output
+        assert has_audio, phone.output
 
 
-def test_phones_behind_different_nats_have_two_way_audio(homes, phones, engine):
+def test_phones_behind_different_nats_have_two_way_audio(home_networks, phones, relay):
     alice, bob = phones
     alice.command("dial", "sip:bob@example.com")
     bob.wait_event("CALL_INCOMING")
@@ -180,13 +184,17 @@ def test_phones_behind_different_nats_have_two_way_audio(homes, phones, engine):
     assert_two_way_audio(phones)
     for holder in phones:  # baresip 1.0 stops recording after a hold
         holder.command("hold")
-        assert wait_until(lambda: not any(map(homes.is_receiving_rtp, homes.nodes)), 20), engine.log
+        assert wait_until(
+            lambda: not any(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20
+        ), relay.log
         holder.command("resume")
-        assert wait_until(lambda: all(map(homes.is_receiving_rtp, homes.nodes)), 20), engine.log
-    assert len(engine.active_call_ids()) == 1
+        assert wait_until(
+            lambda: all(map(home_networks.is_receiving_rtp, home_networks.nodes)), 20
+        ), relay.log
+    assert len(relay.active_call_ids()) == 1
     alice.command("hangup")
     bob.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
+    assert wait_until(lambda: not relay.active_call_ids(), 20, 0.1)
 
 
 # -- packet by packet -----------------------------------------------------------------------------
@@ -206,7 +214,7 @@ async def on_request(request):
 
 
 @pytest.fixture
-def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
+def local_setup(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
     """A server and two media relays on this machine."""
     (tmp_path / "policy.py").write_text(POLICY)
     with (
@@ -218,22 +226,22 @@ def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
 
 
 @pytest.fixture
-def ears() -> Iterator[list[RtpEndpoint]]:
+def rtp_endpoints() -> Iterator[list[RtpEndpoint]]:
     rtp_endpoints = [RtpEndpoint(mark) for mark in (b"a", b"n", b"b")]
     yield rtp_endpoints
-    for ear in rtp_endpoints:
-        ear.sock.close()
+    for rtp in rtp_endpoints:
+        rtp.sock.close()
 
 
-def test_rejected_reinvite_keeps_old_media_address(near, ears, tmp_path):
-    server, engines = near
-    old, new, ear = ears
+def test_rejected_reinvite_keeps_old_media_address(local_setup, rtp_endpoints, tmp_path):
+    server, relays = local_setup
+    old, new, rtp = rtp_endpoints
     with (
         Phone("alice", (server.host, server.port)) as alice,
         Phone("bob", (server.host, server.port)) as bob,
     ):
         bob.register()
-        invite, _, answer = establish_media_call(alice, bob, old, ear)
+        invite, _, answer = establish_media_call(alice, bob, old, rtp)
 
         dialog = Dialog.for_caller(invite, answer)
         again = dialog.request(alice, "INVITE", alice.cseq + 1, body=new.sdp, via=alice.via())
@@ -241,27 +249,27 @@ def test_rejected_reinvite_keeps_old_media_address(near, ears, tmp_path):
         bob.respond(bob.expect(method="INVITE"), 488, "Not Acceptable Here")
         alice.ack_failure(again, alice.expect(488, "INVITE"))
         bob.expect(method="ACK")
-        assert has_two_way_audio(old, ear)
+        assert has_two_way_audio(old, rtp)
 
         alice.send(alice.build_in_dialog_request("BYE", invite, answer, cseq=alice.cseq + 2))
         bob.respond(bob.expect(method="BYE"), 200, "OK")
         alice.expect(200, "BYE")
-    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
     record = tmp_path / "cdr"
     assert wait_until(lambda: record.exists() and record.stat().st_size, 20, 0.1)
-    heard = json.loads(record.read_text())["media"]
-    assert heard["caller"]["packets"] == old.sent
-    assert heard["callee"]["packets"] == ear.sent
+    media = json.loads(record.read_text())["media"]
+    assert media["caller"]["packets"] == old.sent
+    assert media["callee"]["packets"] == rtp.sent
 
 
-def test_reinvite_moves_media_to_a_working_relay(near, ears):
-    server, engines = near
-    one, _, other = ears
+def test_reinvite_moves_media_to_a_working_relay(local_setup, rtp_endpoints):
+    server, relays = local_setup
+    one, _, other = rtp_endpoints
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
         invite, packet, answer = establish_media_call(alice, bob, one, other)
-        dead, alive = engines if engines[0].active_call_ids() else engines[::-1]
+        dead, alive = relays if relays[0].active_call_ids() else relays[::-1]
         dead.freeze()
         assert dead.process is not None
         try:
@@ -279,13 +287,13 @@ def test_reinvite_moves_media_to_a_working_relay(near, ears):
             dead.process.send_signal(signal.SIGCONT)
         assert wait_until(lambda: not dead.active_call_ids(), 20, 0.1)
         hang_up(alice, alice, bob, (invite, packet, answer))
-    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
 
 
-def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
+def test_rejected_fax_reinvite_keeps_srtp_keys(local_setup, rtp_endpoints):
     """The relay encrypts an identical packet identically as long as the key is unchanged."""
-    server, engines = near
-    safe, _, plain = ears
+    server, relays = local_setup
+    safe, _, plain = rtp_endpoints
     crypto = f"a=crypto:1 AES_CM_128_HMAC_SHA1_80 inline:{'k' * 40}\r\n"
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
@@ -314,16 +322,16 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
         bob.expect(488, "INVITE")
         alice.expect(method="ACK")
         assert wait_until(
-            lambda: sum(len(engine.active_call_ids()) for engine in engines) == 1, 20, 0.1
+            lambda: sum(len(relay.active_call_ids()) for relay in relays) == 1, 20, 0.1
         )
         assert first_packet() == before != b""
         hang_up(alice, alice, bob, (invite, packet, answer))
-    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
 
 
-def test_early_media_from_other_branch_leaks_no_ports(near, ears):
-    server, engines = near
-    one, early, other = ears
+def test_early_media_from_other_branch_leaks_no_ports(local_setup, rtp_endpoints):
+    server, relays = local_setup
+    one, early, other = rtp_endpoints
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
@@ -343,16 +351,16 @@ def test_early_media_from_other_branch_leaks_no_ports(near, ears):
         alice.send(dialog.request(alice, "ACK", alice.cseq, via=alice.via()))
         bob.expect(method="ACK")
         hang_up(alice, alice, bob, (invite, packet, answer))
-    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
 
 
-def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
+def test_relay_transcodes_pcmu_to_pcma(rtp_endpoints, tmp_path):
     """The caller supports only PCMU, and the callee is offered PCMA."""
-    one, _, other = ears
+    one, _, other = rtp_endpoints
     (tmp_path / "policy.py").write_text(POLICY.replace("media()", 'media(codecs=("PCMA",))'))
     with ExitStack() as stack:
-        engine = stack.enter_context(Rtpengine(tmp_path))
-        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(engine)))
+        relay = stack.enter_context(Rtpengine(tmp_path))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(relay)))
         at = (server.host, server.port)
         alice, bob = (stack.enter_context(Phone(user, at)) for user in ("alice", "bob"))
         bob.register()
@@ -372,13 +380,13 @@ def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
         hang_up(alice, alice, bob, (invite, packet, answer))
 
 
-def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
+def test_relay_bridges_ipv4_and_ipv6_media(rtp_endpoints, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
-    harness, mobile = ears[0], RtpEndpoint(b"6", "::1")
+    harness, mobile = rtp_endpoints[0], RtpEndpoint(b"6", "::1")
     with ExitStack() as stack:
         stack.callback(mobile.sock.close)
-        engine = stack.enter_context(Rtpengine(tmp_path, networks={"v4": HOST, "v6": "::1"}))
-        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(engine), ipv6=True))
+        relay = stack.enter_context(Rtpengine(tmp_path, networks={"v4": HOST, "v6": "::1"}))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(relay), ipv6=True))
         alice = stack.enter_context(Phone("alice", (server.host, server.port)))
         bob = stack.enter_context(Phone("bob", ("::1", server.port), "::1"))
         for caller, callee, one, other in (
@@ -387,12 +395,12 @@ def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
         ):
             callee.register()
             hang_up(caller, caller, callee, establish_media_call(caller, callee, one, other))
-        assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
+        assert wait_until(lambda: not relay.active_call_ids(), 20, 0.1)
 
 
-def test_frozen_relay_does_not_block_calls(near):
-    server, engines = near
-    frozen, awake = engines
+def test_frozen_relay_does_not_block_calls(local_setup):
+    server, relays = local_setup
+    frozen, awake = relays
     assert frozen.process is not None
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
@@ -408,30 +416,30 @@ def test_frozen_relay_does_not_block_calls(near):
             assert wait_until(lambda: not awake.active_call_ids(), 20, 0.1)
         finally:
             frozen.process.send_signal(signal.SIGCONT)
-    assert wait_until(lambda: are_relays_idle(engines), 30, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 30, 0.1)
 
 
-def test_invite_waiting_for_relay_survives_worker_crash(near):
-    server, engines = near
+def test_invite_waiting_for_relay_survives_worker_crash(local_setup):
+    server, relays = local_setup
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
-        for engine in engines:
-            engine.freeze()
+        for relay in relays:
+            relay.freeze()
         invite = alice.invite("bob")
         alice.send(invite)
         alice.expect_nothing(0.4)
         for worker in server.worker_pids():
             os.kill(worker, signal.SIGKILL)
-        for engine in engines:
-            engine.process.send_signal(signal.SIGCONT)
+        for relay in relays:
+            relay.process.send_signal(signal.SIGCONT)
         alice.send(invite)
         packet = bob.expect(method="INVITE")
         bob.respond(packet, 200, "OK", body=SDP)
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
         hang_up(alice, alice, bob, (invite, packet, answer))
-    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
 
 
 def test_relays_are_loaded_from_database(tmp_path):
@@ -457,17 +465,17 @@ def test_relays_are_loaded_from_database(tmp_path):
                 assert len(one.active_call_ids()) == 1
                 say(f"UPDATE rtpengine SET socket = 'udp:{other.address}'")
                 assert server.ctl("rtpengine_reload") == "OK"
-                (shown,) = server.ctl("rtpengine_show")
-                assert [each["url"] for each in shown["Nodes"]] == [f"udp:{other.address}"]
+                (listed,) = server.ctl("rtpengine_show")
+                assert [each["url"] for each in listed["Nodes"]] == [f"udp:{other.address}"]
 
-                def goes_there() -> bool:
+                def uses_other_relay() -> bool:
                     """Return True once the workers have seen the change; each checks once per
                     second.
                     """
                     hang_up(alice, alice, bob, establish_call(alice, bob))
                     return bool(other.active_call_ids())
 
-                assert wait_until(goes_there, 20)
+                assert wait_until(uses_other_relay, 20)
                 hang_up(alice, alice, bob, first)
             assert wait_until(lambda: are_relays_idle([one, other]), 20, 0.1)
 
@@ -484,18 +492,18 @@ CALLEES = """
 
 
 @pytest.fixture
-def between(tmp_path: Path) -> Iterator[tuple[Sipherd, Rtpengine]]:
+def two_network_setup(tmp_path: Path) -> Iterator[tuple[Sipherd, Rtpengine]]:
     """A server whose relay has two networks and whose policy picks RTP or SRTP per callee."""
     (tmp_path / "policy.py").write_text(POLICY.replace("        request.anchor_media()\n", CALLEES))
     with (
-        Rtpengine(tmp_path, networks={"inside": HOST, "outside": OUTSIDE_IP}) as engine,
-        Sipherd(tmp_path, settings=relay_settings(engine)) as server,
+        Rtpengine(tmp_path, networks={"inside": HOST, "outside": OUTSIDE_IP}) as relay,
+        Sipherd(tmp_path, settings=relay_settings(relay)) as server,
     ):
-        yield server, engine
+        yield server, relay
 
 
-def test_relay_converts_between_srtp_and_rtp(between, tmp_path):
-    server, engine = between
+def test_relay_converts_between_srtp_and_rtp(two_network_setup, tmp_path):
+    server, relay = two_network_setup
     with ExitStack() as stack:
         phones = []
         for user, tone, more in (("plain", 440.0, ""), ("safe", 700.0, ";mediaenc=srtp-mand")):
@@ -513,12 +521,12 @@ def test_relay_converts_between_srtp_and_rtp(between, tmp_path):
             assert_two_way_audio(phones)
             caller.command("hangup")
             callee.wait_event("CALL_CLOSED")
-            assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
+            assert wait_until(lambda: not relay.active_call_ids(), 20, 0.1)
 
 
-def test_a_call_between_two_networks_is_recorded(between, ears, tmp_path):
-    server, _ = between
-    one, _, other = ears
+def test_a_call_between_two_networks_is_recorded(two_network_setup, rtp_endpoints, tmp_path):
+    server, _ = two_network_setup
+    one, _, other = rtp_endpoints
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
@@ -544,31 +552,31 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[FailoverNode], Rtpengine]]:
             network.in_namespace(PHONES_NAMESPACE),
             ExitStack() as stack,
         ):
-            engine = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
+            relay = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
             for number in network.nodes:
                 directory = tmp_path / f"node-{number}"
                 directory.mkdir()
                 node = FailoverNode(network, directory, number, calls=10, life=60)
                 (directory / "policy.py").write_text(POLICY)
                 with node.config_path.open("a") as settings:
-                    settings.write(f'[media]\nrtpengine = ["{engine.address}"]\n')
+                    settings.write(f'[media]\nrtpengine = ["{relay.address}"]\n')
                 nodes.append(node)
             network.move_virtual_ip(1)
             for node in nodes:
                 stack.enter_context(node)
             assert wait_until(lambda: all(node.is_synced() for node in nodes), 30, 0.1)
-            yield nodes, engine
+            yield nodes, relay
     except NamespacesNotPermitted as error:
         pytest.skip(str(error))
 
 
-def test_media_survives_node_failover(pair, ears):
-    (first, second), engine = pair
-    old, new, ear = ears
+def test_media_survives_node_failover(pair, rtp_endpoints):
+    (first, second), relay = pair
+    old, new, rtp = rtp_endpoints
     at = (VIRTUAL_IP, 5060)
     with Phone("alice", at, PHONES_IP) as alice, Phone("bob", at, PHONES_IP) as bob:
         bob.register()
-        up = establish_media_call(alice, bob, old, ear)
+        up = establish_media_call(alice, bob, old, rtp)
         ringing = alice.invite("bob")
         alice.send(ringing)
         packet = bob.expect(method="INVITE")
@@ -577,13 +585,13 @@ def test_media_survives_node_failover(pair, ears):
         assert wait_until(lambda: second.dialog_counts()["dialogs"] == 2, 20)
 
         first.kill_all_processes()
-        assert has_two_way_audio(old, ear)
+        assert has_two_way_audio(old, rtp)
         first.network.move_virtual_ip(2)
         assert wait_until(second.is_active, 20)
         bob.respond(packet, 200, "OK", body=SDP)
         final = alice.acknowledge(ringing)
         bob.expect(method="ACK")
-        assert has_two_way_audio(old, ear)
+        assert has_two_way_audio(old, rtp)
 
         dialog = Dialog.for_callee(up[1], up[2].tag("To"))
         bob.send(dialog.request(bob, "INVITE", body=new.sdp, via=bob.via()))
@@ -596,38 +604,38 @@ def test_media_survives_node_failover(pair, ears):
         alice.expect(method="ACK")
         assert has_two_way_audio(old, new)
 
-        assert len(engine.active_call_ids()) == 2
+        assert len(relay.active_call_ids()) == 2
         hang_up(alice, alice, bob, up)
         hang_up(bob, alice, bob, (ringing, packet, final))
-        assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
+        assert wait_until(lambda: not relay.active_call_ids(), 20, 0.1)
 
 
 # -- a browser ------------------------------------------------------------------------------------
 
 
-def exchange_rtp(browser: Browser, ear: RtpEndpoint) -> None:
+def exchange_rtp(browser: Browser, rtp: RtpEndpoint) -> None:
     """Exchange RTP until the browser and the desk phone both receive audio."""
     browser.commands.put("listen")
-    heard = 0
+    packet_count = 0
     deadline = time.monotonic() + 30
-    while browser.events.empty() or heard < 10:
-        assert time.monotonic() < deadline, f"the desk phone received {heard} packets"
-        ear.send_rtp()
+    while browser.events.empty() or packet_count < 10:
+        assert time.monotonic() < deadline, f"the desk phone received {packet_count} packets"
+        rtp.send_rtp()
         with suppress(TimeoutError):
-            heard += ear.sock.recv(2000)[1] & 0x7F == 0  # PCMU
+            packet_count += rtp.sock.recv(2000)[1] & 0x7F == 0  # PCMU
     browser.expect("hears")
 
 
 @pytest.mark.skipif(not is_browser_available(), reason="needs chromium and npm")
-def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
+def test_browser_and_desk_phone_have_two_way_audio(rtp_endpoints, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     path, key = certificate(tmp_path, "sip.test")
-    port, ear = free_port(), ears[0]
+    port, rtp = free_port(), rtp_endpoints[0]
     with ExitStack() as stack:
-        engine = stack.enter_context(Rtpengine(tmp_path))
+        relay = stack.enter_context(Rtpengine(tmp_path))
         settings = (
             f'[tls]\ncertificate = "{path}"\nkey = "{key}"\n[dialog]\nenabled = true\n'
-            f'[routing]\nscript = "policy.py"\n[media]\nrtpengine = ["{engine.address}"]\n'
+            f'[routing]\nscript = "policy.py"\n[media]\nrtpengine = ["{relay.address}"]\n'
         )
         wss = {"wss": [f"127.0.0.1:{port}"]}
         server = stack.enter_context(
@@ -642,29 +650,29 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
         browser.commands.put("desk")
         packet = desk.expect(method="INVITE")
         assert "fingerprint" not in packet.body
-        ear.set_remote_from_sdp(packet)
+        rtp.set_remote_from_sdp(packet)
         keys = re.search(r"a=rtpmap:(\d+) telephone-event/8000", packet.body)
         assert keys is not None
-        answer = ear.sdp.replace("RTP/AVP 0 8", f"RTP/AVP 0 {keys[1]}")
+        answer = rtp.sdp.replace("RTP/AVP 0 8", f"RTP/AVP 0 {keys[1]}")
         desk.respond(packet, 200, "OK", body=f"{answer}{keys[0]}\r\n")
         desk.expect(method="ACK")
         browser.expect("talking")
-        exchange_rtp(browser, ear)
+        exchange_rtp(browser, rtp)
         browser.commands.put("press 5")
-        assert wait_until(lambda: ear.next_type() == int(keys[1]), 20, 0)
+        assert wait_until(lambda: rtp.next_type() == int(keys[1]), 20, 0)
         browser.commands.put("hang up")
         desk.respond(desk.expect(method="BYE"), 200, "OK")
         browser.expect("ended by local")
 
-        invite = desk.invite("browser", body=ear.sdp)
+        invite = desk.invite("browser", body=rtp.sdp)
         desk.send(invite)
         final = desk.receive_final_response("INVITE")
         assert "fingerprint" not in final.body
-        ear.set_remote_from_sdp(final)
+        rtp.set_remote_from_sdp(final)
         desk.send(desk.build_in_dialog_request("ACK", invite, final, cseq=desk.cseq))
         browser.expect("talking")
-        exchange_rtp(browser, ear)
+        exchange_rtp(browser, rtp)
         desk.send(desk.build_in_dialog_request("BYE", invite, final, cseq=desk.cseq + 1))
         desk.expect(200, "BYE")
         browser.expect("ended by remote")
-        assert wait_until(lambda: not engine.active_call_ids(), 20, 0.1)
+        assert wait_until(lambda: not relay.active_call_ids(), 20, 0.1)

@@ -64,8 +64,8 @@ def recording_position(phone: Baresip) -> tuple[Path, int]:
 
 
 def test_transferee_hears_media_server_while_target_rings(baresip, sipherd):
-    media = baresip("music", tone=600.0, answer="auto")
-    bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
+    media = baresip("music", tone=600.0, answer_mode="auto")
+    bob, carol = baresip("bob", tone=700.0, answer_mode="auto"), baresip("carol", tone=880.0)
     for phone in (media, bob, carol):
         phone.wait_registered()
     caller = start_external_call(baresip, bob)
@@ -103,26 +103,26 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
     names = ("49301234567", "bob", "carol", "music")
     (tmp_path / "policy.py").write_text(POLICY.replace("record_route", "anchor_media"))
     with ExitStack() as stack:
-        engine = stack.enter_context(Rtpengine(tmp_path))
-        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(engine)))
+        relay = stack.enter_context(Rtpengine(tmp_path))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(relay)))
         phones = [stack.enter_context(Phone(name, (server.host, server.port))) for name in names]
         one, two, three = (RtpEndpoint(mark) for mark in (b"a", b"b", b"c"))
-        for ear in (one, two, three):
-            stack.callback(ear.sock.close)
+        for rtp in (one, two, three):
+            stack.callback(rtp.sock.close)
         caller, bob, carol, media = phones
         for phone in phones[1:]:
             phone.register()
         _, packet, answer = establish_media_call(caller, bob, one, two)
-        his = Dialog.for_callee(packet, answer.tag("To"))
-        refer(bob, his, "carol@example.com")
+        bob_dialog = Dialog.for_callee(packet, answer.tag("To"))
+        refer(bob, bob_dialog, "carol@example.com")
         media.respond(media.expect(method="INVITE"), 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
         update_remote_media(three, media.expect(method="ACK"))
         assert wait_until(lambda: has_two_way_audio(one, three), 20)
 
-        held = bob.expect(method="INVITE")
-        assert "a=inactive" in held.body
-        bob.respond(held, 200, "OK", body=two.sdp.replace("sendrecv", "inactive"))
+        hold_invite = bob.expect(method="INVITE")
+        assert "a=inactive" in hold_invite.body
+        bob.respond(hold_invite, 200, "OK", body=two.sdp.replace("sendrecv", "inactive"))
         bob.expect(method="ACK")
         carol.respond(carol.expect(method="INVITE"), 486, "Busy Here")
         bob.respond(bob.expect(method="NOTIFY"), 200, "OK")
@@ -146,51 +146,53 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("who", "moment", "what"), STEPS)
-def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, who, moment, what):
+@pytest.mark.parametrize(("party_name", "when", "request"), STEPS)
+def test_music_on_hold_survives_worker_crash_at_each_step(
+    sipherd, party, party_name, when, request
+):
     """All workers are killed at one step of a transfer by REFER or by command.
 
     With a command the transferee makes the SDP offer; with REFER the media server does.
     """
-    number = STEPS.index((who, moment, what))  # separate phones for each case
+    number = STEPS.index((party_name, when, request))  # separate phones for each case
     parties = {name: party(f"{name}-{number}") for name in ("caller", "bob", "carol", "server")}
     caller, bob, carol, media = parties.values()
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.establish_call_with_party(bob)
+    caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
     # or there is no time for music
-    carol.before_response_callback = lambda got: media.expect("INVITE")
-    death = WorkerCrash(sipherd, parties[who], moment, what)
+    carol.before_response_callback = lambda packet: media.expect("INVITE")
+    crash = WorkerCrash(sipherd, parties[party_name], when, request)
     target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"
     if number % 2:
-        bob.refer(his, target, f"Music: {music}\r\n")
+        bob.refer(bob_dialog, target, f"Music: {music}\r\n")
     else:
         params = {"new_uri": f"sip:{target}", "prov_media_uri": music}
-        assert sipherd.ctl("b2b_bridge", dialog_id=ours.call_id, **params) == "OK"
+        assert sipherd.ctl("b2b_bridge", dialog_id=caller_dialog.call_id, **params) == "OK"
     carol.expect("ACK")
     bob.expect("BYE")
     media.expect("BYE")
-    death.wait()
-    caller.wait_until_bridged(ours, carol)
-    caller.hang_up(ours, carol)
+    crash.wait()
+    caller.wait_until_bridged(caller_dialog, carol)
+    caller.hang_up(caller_dialog, carol)
 
 
 @pytest.mark.parametrize(
-    ("who", "moment", "what"),
+    ("party_name", "when", "request"),
     [("bob", "before", "INVITE"), ("bob", "after", "INVITE"), ("caller", "after", "INVITE")],
 )
-def test_caller_is_connected_after_announcement(sipherd, party, who, moment, what):
+def test_caller_is_connected_after_announcement(sipherd, party, party_name, when, request):
     """The caller is connected even if all workers are killed at any one step."""
     names = ("caller", "bob", "media")
-    parties = {name: party(f"{name}-{who}-{moment}") for name in names}
+    parties = {name: party(f"{name}-{party_name}-{when}") for name in names}
     caller, bob, media = parties.values()
     for phone in (bob, media):
         phone.register()
-    ours = caller.call(f"sip:after-{bob.user}+{media.user}@example.com")
+    caller_dialog = caller.call(f"sip:after-{bob.user}+{media.user}@example.com")
     media.expect("ACK")
-    death = WorkerCrash(sipherd, parties[who], moment, what)
+    crash = WorkerCrash(sipherd, parties[party_name], when, request)
     assert media.await_response(media.send_request("BYE", media.incoming_dialog())).status == 200
     caller.expect("ACK")
-    death.wait()
-    caller.wait_until_bridged(ours, bob)
-    caller.hang_up(ours, bob)
+    crash.wait()
+    caller.wait_until_bridged(caller_dialog, bob)
+    caller.hang_up(caller_dialog, bob)

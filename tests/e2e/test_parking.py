@@ -44,7 +44,7 @@ OTHER_SDP = SDP.replace("RTP/AVP 0 8", "RTP/AVP 9")  # a different codec from th
 
 
 @pytest.fixture(scope="module")
-def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rtpengine | None]:
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rtpengine | None]:
     if not shutil.which("rtpengine"):
         yield None
         return
@@ -53,7 +53,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rtpengine | Non
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory, engine: Rtpengine | None) -> Iterator[Sipherd]:
+def server(tmp_path_factory: pytest.TempPathFactory, relay: Rtpengine | None) -> Iterator[Sipherd]:
     directory = tmp_path_factory.mktemp("server")
     (directory / "policy.py").write_text(POLICY)
     write_tone(directory / "music.wav", MUSIC_HERTZ, 2)
@@ -64,19 +64,19 @@ script = "policy.py"
 enabled = true
 cdr_file = "{directory}/calls.json"
 """
-    if engine is not None:
-        settings += f'[media]\nrtpengine = ["{engine.address}"]\nmusic = "{directory}/music.wav"\n'
+    if relay is not None:
+        settings += f'[media]\nrtpengine = ["{relay.address}"]\nmusic = "{directory}/music.wav"\n'
     yield from run_server(directory, settings=settings)
 
 
-def is_free(server: Sipherd, place: str) -> bool:
+def is_free(server: Sipherd, slot: str) -> bool:
     """Return True if no call is parked in a slot."""
-    return f"{place}@example.com" not in {each["place"] for each in server.ctl("parked_list")}
+    return f"{slot}@example.com" not in {each["place"] for each in server.ctl("parked_list")}
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, engine):
-    bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
+def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, relay):
+    bob, carol = baresip("bob", tone=700.0, answer_mode="auto"), baresip("carol", tone=880.0)
     for phone in (bob, carol):
         phone.wait_registered()
     caller = start_external_call(baresip, bob)
@@ -93,7 +93,7 @@ def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, engine):
     assert wait_until(lambda: is_free(sipherd, "701"), 10.0)
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: are_relays_idle([engine]), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle([relay]), 20, 0.1)
     assert wait_until(lambda: len(read_cdrs(sipherd)) == 3, 20, 0.1)
     first, waited, fetched = read_cdrs(sipherd)
     assert [each["transferred_by"] for each in (first, waited)] == ["", "bob@example.com"]
@@ -120,33 +120,35 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("stage", "who", "moment", "what"), STEPS)
+@pytest.mark.parametrize(("stage", "party_name", "when", "request"), STEPS)
 def test_park_and_retrieve_survive_worker_crash_at_each_step(
-    sipherd, party, stage, who, moment, what
+    sipherd, party, stage, party_name, when, request
 ):
     """All workers are killed at the given step."""
-    number = STEPS.index((stage, who, moment, what))  # separate phones and slot for each case
-    place = f"70{number}"
+    number = STEPS.index(
+        (stage, party_name, when, request)
+    )  # separate phones and slot for each case
+    slot = f"70{number}"
     parties = {name: party(f"{name}-p{number}") for name in ("caller", "bob", "carol")}
     caller, bob, carol = parties.values()
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.establish_call_with_party(bob)
+    caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
     if stage == "parked":
-        death = WorkerCrash(sipherd, parties[who], moment, what)
-    bob.refer(his, f"{place}@example.com")
+        crash = WorkerCrash(sipherd, parties[party_name], when, request)
+    bob.refer(bob_dialog, f"{slot}@example.com")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     bob.expect("BYE")
 
     if stage != "told":
         carol.sdp = OTHER_SDP
     if stage != "parked":
-        death = WorkerCrash(sipherd, parties[who], moment, what)
-    hers = carol.call(f"sip:{place}@example.com")
-    caller.wait_until_bridged(ours, carol)
-    death.wait()
-    carol.hang_up(hers, caller)
-    assert wait_until(lambda: is_free(sipherd, place), 10.0)
+        crash = WorkerCrash(sipherd, parties[party_name], when, request)
+    carol_dialog = carol.call(f"sip:{slot}@example.com")
+    caller.wait_until_bridged(caller_dialog, carol)
+    crash.wait()
+    carol.hang_up(carol_dialog, caller)
+    assert wait_until(lambda: is_free(sipherd, slot), 10.0)
 
 
 def test_attended_transfer_to_slot_parks_caller(sipherd, party):
@@ -154,15 +156,15 @@ def test_attended_transfer_to_slot_parks_caller(sipherd, party):
     caller, bob, carol = (party(f"{name}-first") for name in ("caller", "bob", "carol"))
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.establish_call_with_party(bob)
+    caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
     consulted = bob.call("sip:70a@example.com")
-    bob.refer(his, "70a@example.com", replaced_dialog=consulted)
+    bob.refer(bob_dialog, "70a@example.com", replaced_dialog=consulted)
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     assert wait_until(lambda: len(bob.received_requests("BYE")) == 2)
 
-    hers = carol.call("sip:70a@example.com")
-    caller.wait_until_bridged(ours, carol)
-    carol.hang_up(hers, caller)
+    carol_dialog = carol.call("sip:70a@example.com")
+    caller.wait_until_bridged(caller_dialog, carol)
+    carol.hang_up(carol_dialog, caller)
 
 
 def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
@@ -171,21 +173,21 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
 
     def park(caller: Party) -> tuple[Dialog, Packet]:
         """Transfer a new caller to the slot; return the dialog and Bob's final NOTIFY."""
-        heard, packet = (
+        ack_count, packet = (
             len(bob.received_requests("ACK")),
             len(bob.received_requests("NOTIFY", "terminated")),
         )
         call = caller.call(f"sip:{bob.user}@example.com")
-        bob.expect("ACK", after=heard)
+        bob.expect("ACK", after=ack_count)
         bob.refer(bob.incoming_dialog(), "70b@example.com")
         return call, bob.expect("NOTIFY", "terminated", after=packet)
 
     call, packet = park(first)
     assert "200 OK" in packet.body
     bob.expect("BYE")
-    theirs, packet = park(second)
+    second_dialog, packet = park(second)
     assert "486 Busy Here" in packet.body
-    second.wait_until_bridged(theirs, bob)  # the original call continues
+    second.wait_until_bridged(second_dialog, bob)  # the original call continues
     assert first.await_response(first.send_request("BYE", call)).status == 200
     assert wait_until(lambda: is_free(sipherd, "70b"), 10.0)
     _, packet = park(second)
@@ -195,13 +197,13 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
 def test_parker_is_recalled_after_park_timeout(sipherd, party):
     caller, bob = party("caller-back"), party("bob-back")
     bob.register()
-    ours, his = caller.establish_call_with_party(bob)
-    bob.refer(his, "70c@example.com")
+    caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
+    bob.refer(bob_dialog, "70c@example.com")
     bob.expect("BYE")
     assert "<sip:caller-back@" in bob.expect("INVITE", after=1).get("From")
     bob.expect("INVITE", "m=audio", after=1)
     bob.expect("ACK", after=1)
-    caller.wait_until_bridged(ours, bob)
+    caller.wait_until_bridged(caller_dialog, bob)
     assert wait_until(lambda: is_free(sipherd, "70c"), 10.0)
 
 
@@ -209,13 +211,18 @@ def test_b2b_bridge_command_parks_a_call(sipherd, party):
     ann, bob, carol = (party(f"{name}-command") for name in ("ann", "bob", "carol"))
     for phone in (ann, bob, carol):
         phone.register()
-    ours, _ = ann.establish_call_with_party(bob)
-    assert sipherd.ctl("b2b_bridge", dialog_id=ours.call_id, new_uri="sip:70d@example.com") == "OK"
+    caller_dialog, _ = ann.establish_call_with_party(bob)
+    assert (
+        sipherd.ctl("b2b_bridge", dialog_id=caller_dialog.call_id, new_uri="sip:70d@example.com")
+        == "OK"
+    )
     bob.expect("BYE")
-    found = {each["place"]: each["parked_by"] for each in sipherd.ctl("parked_list")}
-    assert found["70d@example.com"] == "b2b_bridge"
-    refer = ann.send_request("REFER", ours, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n")
+    parker_by_slot = {each["place"]: each["parked_by"] for each in sipherd.ctl("parked_list")}
+    assert parker_by_slot["70d@example.com"] == "b2b_bridge"
+    refer = ann.send_request(
+        "REFER", caller_dialog, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n"
+    )
     assert ann.await_response(refer).status == 405  # there is no other party to transfer
     carol.call("sip:70d@example.com")
     carol.expect("ACK", "m=audio")
-    ann.wait_until_bridged(ours, carol)
+    ann.wait_until_bridged(caller_dialog, carol)

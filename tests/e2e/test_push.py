@@ -58,26 +58,26 @@ def sleep(app: App, server: Sipherd) -> None:
 
 def wake(app: App) -> None:
     """Reconnect the app from a new port and check the response to its REGISTER."""
-    answer = app.wake_up()
-    assert "00fc13ad" not in answer
-    assert 'Feature-Caps: *;+sip.pns="apns";+sip.pnsreg="130"' in answer
+    response = app.wake_up()
+    assert "00fc13ad" not in response
+    assert 'Feature-Caps: *;+sip.pns="apns";+sip.pnsreg="130"' in response
 
 
 def expect_push(app: App, service: FakePushService) -> None:
     """Assert that the next push notification announces a call to this app."""
-    told = service.received_pushes.get(timeout=WAIT_TIMEOUT_S)
-    assert (told["event"], told["provider"], told["param"]) == ("call", "apns", TOPIC)
-    assert told["prid"] == f"00fc13ad-{app.user}"
+    push = service.received_pushes.get(timeout=WAIT_TIMEOUT_S)
+    assert (push["event"], push["provider"], push["param"]) == ("call", "apns", TOPIC)
+    assert push["prid"] == f"00fc13ad-{app.user}"
 
 
-@pytest.mark.parametrize("who", ["app", "desk"])
-def test_app_and_desk_phone_ring_and_one_answers(server, port, service, who):
-    place = (server.host, server.port)
-    user = f"both-{who}"
+@pytest.mark.parametrize("answerer", ["app", "desk"])
+def test_app_and_desk_phone_ring_and_one_answers(server, port, service, answerer):
+    server_address = (server.host, server.port)
+    user = f"both-{answerer}"
     with (
         App(user, (server.host, port), "TLS") as app,
-        Phone(user, place) as desk,
-        Phone("caller", place) as caller,
+        Phone(user, server_address) as desk,
+        Phone("caller", server_address) as caller,
     ):
         wake(app)
         desk.register()
@@ -93,12 +93,12 @@ def test_app_and_desk_phone_ring_and_one_answers(server, port, service, who):
         assert "00fc13ad" not in at_app.data.decode()
         app.respond(at_app, 180, "Ringing")
         caller.expect(180)
-        phone, stops = (app, desk) if who == "app" else (desk, app)
-        phone.respond(at_app if who == "app" else at_desk, 200, "OK")
+        phone, stops = (app, desk) if answerer == "app" else (desk, app)
+        phone.respond(at_app if answerer == "app" else at_desk, 200, "OK")
         caller.acknowledge(invite)
         phone.expect(method="ACK")
         stops.respond(stops.expect(method="CANCEL"), 200, "OK")
-        stops.respond(at_desk if who == "app" else at_app, 487, "Request Terminated")
+        stops.respond(at_desk if answerer == "app" else at_app, 487, "Request Terminated")
         stops.expect(method="ACK")
         assert "00fc13ad" not in server.log
 
@@ -113,8 +113,11 @@ def reload(server: Sipherd) -> None:
 
 @pytest.mark.parametrize("disturb", [replace_workers, reload])
 def test_app_rings_once_despite_crash_or_reload_after_push(server, port, service, disturb):
-    place = (server.host, server.port)
-    with App("orphan", (server.host, port), "TLS") as app, Phone("caller", place) as caller:
+    server_address = (server.host, server.port)
+    with (
+        App("orphan", (server.host, port), "TLS") as app,
+        Phone("caller", server_address) as caller,
+    ):
         wake(app)
         sleep(app, server)
         invite = caller.invite("orphan")

@@ -49,11 +49,11 @@ def test_voicemail_timeout_survives_worker_crash(tmp_path):
     settings = '[routing]\nscript = "policy.py"\n'
     for server in run_server(tmp_path, settings=settings):
         assert isinstance(server, Sipherd)
-        place = (server.host, server.port)
-        with Phone("bob", place) as bob, Phone("voicemail", place) as voicemail:
+        server_address = (server.host, server.port)
+        with Phone("bob", server_address) as bob, Phone("voicemail", server_address) as voicemail:
             bob.register()
             voicemail.register()
-            with Phone("caller", place) as caller:
+            with Phone("caller", server_address) as caller:
                 invite = caller.invite("bob")
                 caller.send(invite)
                 packet = bob.expect(method="INVITE")
@@ -68,7 +68,7 @@ def test_voicemail_timeout_survives_worker_crash(tmp_path):
                 bob.respond(packet, 180, "Ringing")
                 bob.expect(method="CANCEL")
                 bob.respond(packet, 487, "Request Terminated")
-                taken = voicemail.expect(method="INVITE")
-                voicemail.respond(taken, 200, "OK")
+                voicemail_invite = voicemail.expect(method="INVITE")
+                voicemail.respond(voicemail_invite, 200, "OK")
                 caller.acknowledge(invite)
                 voicemail.expect(method="ACK")

@@ -58,7 +58,10 @@ def test_two_hundred_calls(server, sipp):
     )
     caller.check(200)
     callee.check(200)
-    woken = [now - then for then, now in zip(before, wakeup_counts(server), strict=True)]
+    woken = [
+        new_count - old_count
+        for old_count, new_count in zip(before, wakeup_counts(server), strict=True)
+    ]
     assert all(times > 50 for times in woken), "both workers share the load of one trunk"
 
 

@@ -48,12 +48,12 @@ def tunnel(port: int) -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def carry() -> None:
-            near, far = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
-            with near, insecure_tls_context().wrap_socket(far) as far:
+            tcp_socket, far = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
+            with tcp_socket, insecure_tls_context().wrap_socket(far) as far:
                 far.setblocking(False)
                 while True:
                     # select does not see data that TLS has already decrypted
-                    ready = [far] if far.pending() else select.select([near, far], [], [])[0]
+                    ready = [far] if far.pending() else select.select([tcp_socket, far], [], [])[0]
                     for each in ready:
                         try:
                             data = each.recv(65_536)
@@ -61,7 +61,7 @@ def tunnel(port: int) -> Iterator[int]:
                             continue
                         if not data:
                             return
-                        (far if each is near else near).sendall(data)
+                        (far if each is tcp_socket else tcp_socket).sendall(data)
 
         threading.Thread(target=carry, daemon=True).start()
         yield listener.getsockname()[1]

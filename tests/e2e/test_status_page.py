@@ -62,8 +62,8 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
                 SCREENSHOT.parent.mkdir(exist_ok=True)
                 SCREENSHOT.write_bytes(picture)
             assert_cross_origin_blocked(viewer, port)
-            for asked in ("Active calls", "End this call?"):
-                viewer.wait_for_text(asked)
+            for text in ("Active calls", "End this call?"):
+                viewer.wait_for_text(text)
                 viewer.evaluate("document.querySelector('[name=end] ~ button').focus()")
                 viewer.press("Enter", 13, "\r")
             callee.expect(method="BYE")
@@ -72,7 +72,7 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
 
 def assert_cross_origin_blocked(viewer: Viewer, port: int) -> None:
     """Assert that a page from another origin can neither read nor submit forms."""
-    ours = viewer.evaluate("location.href")
+    page_url = viewer.evaluate("location.href")
     viewer.open("data:text/html,elsewhere")
     url = f"http://127.0.0.1:{port}/"
     refused = ".then(answer => answer.text(), () => 'refused')"
@@ -85,6 +85,6 @@ def assert_cross_origin_blocked(viewer: Viewer, port: int) -> None:
         " value=north><input name=to value=0></form>`; document.forms[0].submit()"
     )
     viewer.wait_for_text("Changes are accepted only from this server's own status page.")
-    viewer.open(ours)
+    viewer.open(page_url)
     assert viewer.evaluate("document.body.innerText.match(/Enable/)") is None
     viewer.wait_for_text("Active calls")

@@ -83,8 +83,8 @@ def test_softphones_talk_and_transfer(start):
 CRASH_POINTS = [("before", "INVITE"), ("after", "INVITE"), ("before", "ACK")]
 
 
-@pytest.mark.parametrize(("moment", "method"), CRASH_POINTS)
-def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, method: str) -> None:
+@pytest.mark.parametrize(("when", "method"), CRASH_POINTS)
+def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, when: str, method: str) -> None:
     """All workers are killed while a call is being set up in B2BUA mode."""
     with ExitStack() as stack:
         server = stack.enter_context(hiding_server(*KINDS["between"], tmp_path))
@@ -94,16 +94,16 @@ def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, met
         for party in (ann, bob):
             stack.callback(party.shared_transport.close)
             party.register()
-        death = WorkerCrash(server, bob, moment, method)
-        hers, his = ann.establish_call_with_party(bob)
-        death.wait()
+        crash = WorkerCrash(server, bob, when, method)
+        ann_dialog, bob_dialog = ann.establish_call_with_party(bob)
+        crash.wait()
         packet = bob.expect("INVITE")
         assert packet.get("CSeq") == "1 INVITE"
         assert packet.get("Call-ID").startswith("B2B.")
-        ann.wait_until_bridged(hers, bob)
-        (shown,) = server.ctl("b2b_list")["Tuples"]
-        assert shown["SERVERS"][0]["key"].startswith(hers.call_id)
-        bob.hang_up(his, ann)
+        ann.wait_until_bridged(ann_dialog, bob)
+        (session,) = server.ctl("b2b_list")["Tuples"]
+        assert session["SERVERS"][0]["key"].startswith(ann_dialog.call_id)
+        bob.hang_up(bob_dialog, ann)
 
 
 def test_bridged_responses_reach_requester_on_another_worker():

@@ -46,7 +46,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sipherd]:
 
 
 def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
-    bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
+    bob, carol = baresip("bob", tone=700.0, answer_mode="auto"), baresip("carol", tone=880.0)
     for phone in (bob, carol):
         phone.wait_registered()
     caller = start_external_call(baresip, bob)
@@ -83,26 +83,26 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("who", "moment", "what"), STEPS)
-def test_transfer_survives_worker_crash_at_each_step(sipherd, party, who, moment, what):
+@pytest.mark.parametrize(("party_name", "when", "request"), STEPS)
+def test_transfer_survives_worker_crash_at_each_step(sipherd, party, party_name, when, request):
     """All workers are killed at the given step of a transfer."""
-    number = STEPS.index((who, moment, what))  # separate phones for each case
+    number = STEPS.index((party_name, when, request))  # separate phones for each case
     parties = {name: party(f"{name}{number}") for name in ("caller", "bob", "carol")}
     caller, bob, carol = parties.values()
     for phone in (bob, carol):
         phone.register()
-    ours, his = caller.establish_call_with_party(bob)
-    if what == NEW_PORT_REINVITE:
+    caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
+    if request == NEW_PORT_REINVITE:
         caller.sdp = re.sub(r"m=audio \d+ ", NEW_PORT_REINVITE.partition(" ")[2], caller.sdp)
-    death = WorkerCrash(sipherd, parties[who], moment, what)
-    bob.refer(his, f"{carol.user}@example.com")
+    crash = WorkerCrash(sipherd, parties[party_name], when, request)
+    bob.refer(bob_dialog, f"{carol.user}@example.com")
     carol.expect("INVITE", "m=audio")
     carol.expect("ACK")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     bob.expect("BYE")
-    death.wait()
-    assert len(carol.received_requests("INVITE")) == 1 + (what == NEW_PORT_REINVITE)
-    caller.wait_until_bridged(ours, carol)
+    crash.wait()
+    assert len(carol.received_requests("INVITE")) == 1 + (request == NEW_PORT_REINVITE)
+    caller.wait_until_bridged(caller_dialog, carol)
     carol.hang_up(carol.incoming_dialog(), caller)
 
 
@@ -114,21 +114,21 @@ def test_attended_transfer_bridges_transferee_and_target(sipherd, party, number)
     caller, bob, other, third = (party(f"{name}-{number}") for name in names)
     for phone in (bob, third):
         phone.register()
-    ours, his = caller.establish_call_with_party(bob)
+    caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
     consulted = bob.call(f"sip:{other.user}@{other.address}")
-    hers = other.incoming_dialog()
-    bob.refer(his, f"{other.user}@{other.address}", replaced_dialog=consulted)
+    carol_dialog = other.incoming_dialog()
+    bob.refer(bob_dialog, f"{other.user}@{other.address}", replaced_dialog=consulted)
     other.expect("ACK", "m=audio")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     assert wait_until(lambda: len(bob.received_requests("BYE")) == 2)
-    caller.wait_until_bridged(ours, other)
-    other.wait_until_bridged(hers, caller)
+    caller.wait_until_bridged(caller_dialog, other)
+    other.wait_until_bridged(carol_dialog, caller)
     expect_bridged(sipherd, other)
-    other.refer(hers, f"{third.user}@example.com")
+    other.refer(carol_dialog, f"{third.user}@example.com")
     other.expect("NOTIFY", "SIP/2.0 200 OK")
     other.expect("BYE")
-    caller.wait_until_bridged(ours, third)
-    caller.hang_up(ours, third)
+    caller.wait_until_bridged(caller_dialog, third)
+    caller.hang_up(caller_dialog, third)
 
 
 def test_transferor_must_authenticate_refer(tmp_path):
@@ -139,7 +139,9 @@ def test_transferor_must_authenticate_refer(tmp_path):
         stack.enter_context(server)
         phones = []
         for user in ("alice", "bob"):
-            baresip = Baresip(tmp_path / user, user, server.port, password=PASSWORD, answer="auto")
+            baresip = Baresip(
+                tmp_path / user, user, server.port, password=PASSWORD, answer_mode="auto"
+            )
             stack.callback(baresip.stop)
             baresip.wait_registered()
             phones.append(baresip)
@@ -175,21 +177,21 @@ async def on_request(request):
 """
 
 
-def has_audio_after_stray_rtp(gone: RtpEndpoint, one: RtpEndpoint, other: RtpEndpoint) -> bool:
-    """Return True if `one` still gets RTP from `other` after a stray packet from `gone`."""
+def has_audio_after_stray_rtp(stray: RtpEndpoint, one: RtpEndpoint, other: RtpEndpoint) -> bool:
+    """Return True if `one` still gets RTP from `other` after a stray packet from `stray`."""
     assert wait_until(lambda: has_two_way_audio(one, other), 20)
-    assert wait_until(lambda: other.receives_from(gone), 20)
+    assert wait_until(lambda: other.receives_from(stray), 20)
     while one.next_type() >= 0:
         pass  # discard earlier packets
     return one.receives_from(other)
 
 
 @pytest.fixture
-def ears() -> Iterator[list[RtpEndpoint]]:
+def rtp_endpoints() -> Iterator[list[RtpEndpoint]]:
     rtp_endpoints = [RtpEndpoint(mark) for mark in (b"a", b"b", b"c", b"d")]
     yield rtp_endpoints
-    for ear in rtp_endpoints:
-        ear.sock.close()
+    for rtp in rtp_endpoints:
+        rtp.sock.close()
 
 
 @pytest.fixture
@@ -207,17 +209,20 @@ def anchored(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
-    server, engines = anchored
+def test_media_passes_through_relays_of_both_calls(anchored, rtp_endpoints) -> None:
+    server, relays = anchored
     at = (server.host, server.port)
-    one, two, three, moved = ears
+    one, two, three, moved = rtp_endpoints
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
         invite, packet, answer = establish_media_call(caller, bob, one, two)
-        ours, his = Dialog.for_caller(invite, answer), Dialog.for_callee(packet, answer.tag("To"))
+        caller_dialog, bob_dialog = (
+            Dialog.for_caller(invite, answer),
+            Dialog.for_callee(packet, answer.tag("To")),
+        )
 
-        refer(bob, his, "carol@example.com")
+        refer(bob, bob_dialog, "carol@example.com")
         packet = carol.expect(method="INVITE")
         update_remote_media(three, packet)
         carol.respond(packet, 200, "OK", body=three.sdp)
@@ -228,63 +233,63 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
         assert has_audio_after_stray_rtp(two, three, one)
 
         # The caller moves to another port.
-        caller.send(ours.request(caller, "INVITE", 10, body=moved.sdp, via=caller.via()))
+        caller.send(caller_dialog.request(caller, "INVITE", 10, body=moved.sdp, via=caller.via()))
         change = carol.expect(method="INVITE")
         update_remote_media(three, change)
         carol.respond(change, 200, "OK", body=three.sdp)
         update_remote_media(moved, caller.expect(200, "INVITE"))
-        caller.send(ours.request(caller, "ACK", 10, via=caller.via()))
+        caller.send(caller_dialog.request(caller, "ACK", 10, via=caller.via()))
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(moved, three), 20)
 
-        hers = Dialog.for_callee(packet, "tcarol")
-        carol.send(hers.request(carol, "BYE", via=carol.via()))
+        carol_dialog = Dialog.for_callee(packet, "tcarol")
+        carol.send(carol_dialog.request(carol, "BYE", via=carol.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
-    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_attended_transfer_has_two_way_audio(anchored, ears) -> None:
+def test_attended_transfer_has_two_way_audio(anchored, rtp_endpoints) -> None:
     """The audio works even though the transferor briefly keeps sending RTP."""
     server, _ = anchored
     at = (server.host, server.port)
-    one, two, three, four = ears
+    one, two, three, four = rtp_endpoints
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
         _, packet, answer = establish_media_call(caller, bob, one, two)
         invite, _, consulted = establish_media_call(bob, carol, four, three)
         tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{Packet(invite.encode()).tag('From')}"
-        named = f"carol@example.com?Replaces={consulted.get('call-id')}%3B{tags}"
-        his = Dialog.for_callee(packet, answer.tag("To"))
-        refer(bob, his, named)
+        refer_to = f"carol@example.com?Replaces={consulted.get('call-id')}%3B{tags}"
+        bob_dialog = Dialog.for_callee(packet, answer.tag("To"))
+        refer(bob, bob_dialog, refer_to)
         packet = carol.expect(method="INVITE")
         carol.respond(packet, 200, "OK", body=three.sdp)
         answer_reinvite(caller, one)
         update_remote_media(three, carol.expect(method="ACK"))
-        told: set[bytes] = set()
-        while len(told) < 3:  # a NOTIFY and two BYEs, in any order
-            got = Packet(bob.receive_raw(20.0) or b"")
-            bob.respond(got, 200, "OK")
-            told.add(got.data)
+        received: set[bytes] = set()
+        while len(received) < 3:  # a NOTIFY and two BYEs, in any order
+            message = Packet(bob.receive_raw(20.0) or b"")
+            bob.respond(message, 200, "OK")
+            received.add(message.data)
         assert has_audio_after_stray_rtp(two, three, one)
         assert has_audio_after_stray_rtp(four, one, three)
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> None:
+def test_transferee_hears_music_after_transferor_hangs_up(anchored, rtp_endpoints) -> None:
     """Bob hangs up while Carol's phone is ringing."""
     server, _ = anchored
     at = (server.host, server.port)
-    one, two, three, _ = ears
+    one, two, three, _ = rtp_endpoints
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
         _, packet, answer = establish_media_call(caller, bob, one, two)
-        his = Dialog.for_callee(packet, answer.tag("To"))
-        refer(bob, his, "carol@example.com")
-        bob.send(his.request(bob, "BYE", 100, via=bob.via()))
+        bob_dialog = Dialog.for_callee(packet, answer.tag("To"))
+        refer(bob, bob_dialog, "carol@example.com")
+        bob.send(bob_dialog.request(bob, "BYE", 100, via=bob.via()))
         bob.expect(200, "BYE")
         assert wait_until(lambda: sum(one.next_type() >= 0 for _ in range(100)) > 50, 20)
         packet = carol.expect(method="INVITE")
@@ -296,10 +301,10 @@ def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> Non
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
-def test_parties_connected_by_command_have_two_way_audio(anchored, ears) -> None:
-    server, engines = anchored
+def test_parties_connected_by_command_have_two_way_audio(anchored, rtp_endpoints) -> None:
+    server, relays = anchored
     at = (server.host, server.port)
-    one, two, *_ = ears
+    one, two, *_ = rtp_endpoints
     with Phone("ann", at) as ann, Phone("carol", at) as carol:
         ann.register()
         carol.register()
@@ -313,8 +318,8 @@ def test_parties_connected_by_command_have_two_way_audio(anchored, ears) -> None
         answer_reinvite(ann, one)
         carol.expect(method="ACK")
         assert wait_until(lambda: has_two_way_audio(one, two), 20)
-        hers = Dialog.for_callee(packet, "tcarol")
-        carol.send(hers.request(carol, "BYE", via=carol.via()))
+        carol_dialog = Dialog.for_callee(packet, "tcarol")
+        carol.send(carol_dialog.request(carol, "BYE", via=carol.via()))
         ann.respond(ann.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
-    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(relays), 20, 0.1)

@@ -56,10 +56,10 @@ def test_calls_between_stream_transport_and_udp(server, ports, transport, scheme
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_malformed_request_gets_400_on_same_connection(server, ports, transport):
     with StreamPhone("odd", ("127.0.0.1", ports[transport]), transport) as phone:
-        asked = phone.request("OPTIONS")
-        phone.send(asked.replace("CSeq: ", "CSeq: x"))
+        request = phone.request("OPTIONS")
+        phone.send(request.replace("CSeq: ", "CSeq: x"))
         assert phone.expect(400).start_line.startswith("SIP/2.0 400 CSeq")
-        phone.send(asked.replace(".invalid;", ".invalid;;=;", 1))
+        phone.send(request.replace(".invalid;", ".invalid;;=;", 1))
         assert f"/{transport} odd.invalid;;=;" in phone.expect(400).get("Via")
         phone.register()  # on the same connection
 

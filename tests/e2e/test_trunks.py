@@ -76,9 +76,11 @@ def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -
     script: Path = directory / "trunks.py"
     script.write_text(POLICY)
     path, key = certificate(directory, "sip.test")
-    named = {"NAMED": f', our_name = "{OUR_NAME}"'}
+    extra_settings = {"NAMED": f', our_name = "{OUR_NAME}"'}
     sets = [
-        GATEWAY_SET_TEMPLATE.format(name=name.lower(), uri=uri(name, trunk), more=named.get(name, ""))
+        GATEWAY_SET_TEMPLATE.format(
+            name=name.lower(), uri=uri(name, trunk), more=extra_settings.get(name, "")
+        )
         for name, trunk in trunks.items()
     ]
     settings = (
@@ -93,8 +95,8 @@ def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -
 
 def is_up(server: Sipherd, name: str) -> bool:
     """Return True if the server considers a gateway up."""
-    found = {each["name"]: each["up"] for each in server.ctl("gateway_list")["Gateways"]}
-    return bool(found[name])
+    is_up_by_name = {each["name"]: each["up"] for each in server.ctl("gateway_list")["Gateways"]}
+    return bool(is_up_by_name[name])
 
 
 def is_registered(server: Sipherd, registrar: str) -> bool:
@@ -132,8 +134,10 @@ def test_incoming_request_is_identified_as_trunk(
     server: Sipherd, trunks: dict[str, Party], transport: str
 ) -> None:
     trunks[transport].expect("OPTIONS")
-    asked = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
-    assert trunks[transport].await_response(asked).start_line == f"SIP/2.0 200 {transport.lower()}"
+    request = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
+    assert (
+        trunks[transport].await_response(request).start_line == f"SIP/2.0 200 {transport.lower()}"
+    )
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -198,9 +202,9 @@ def test_our_name_is_used_in_via_contact_and_record_route(
     with Phone("named-phone", (server.host, server.port)) as phone:
         phone.register()
         for ends in ("phone", "trunk"):
-            invite, came, answer = call(phone, trunk, "named")
-            assert came.get("Contact") == f"<sip:{phone.user}{us}"
-            assert came.route[0].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
+            invite, received_invite, answer = call(phone, trunk, "named")
+            assert received_invite.get("Contact") == f"<sip:{phone.user}{us}"
+            assert received_invite.route[0].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
             byes, invites = (
                 len(trunk.received_requests("BYE")),
                 len(trunk.received_requests("INVITE")),
@@ -210,7 +214,7 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             phone.expect(200, "INVITE")
             phone.send(side.request(phone, "ACK", side.cseq + 1, via=phone.via()))
             again = trunk.expect("INVITE", after=invites)
-            assert again.get("Contact") == came.get("Contact")
+            assert again.get("Contact") == received_invite.get("Contact")
             assert again.get("Via").startswith(f"SIP/2.0/TLS {OUR_NAME};")
             if ends == "phone":
                 phone.send(side.request(phone, "BYE", side.cseq + 2, via=phone.via()))
@@ -225,8 +229,8 @@ def test_our_name_is_used_in_via_contact_and_record_route(
 
         for ends in ("phone", "trunk"):
             invite = trunk.send_request("INVITE", uri=f"sip:{phone.user}@{OUR_NAME}")
-            came = phone.expect(method="INVITE")
-            phone.respond(came, 200, "OK", body=SDP)
+            received_invite = phone.expect(method="INVITE")
+            phone.respond(received_invite, 200, "OK", body=SDP)
             answer = trunk.await_response(invite)
             assert answer.route[-1].startswith(f"<sip:{OUR_NAME};transport=tls;lr;")
             dialog = Dialog.for_caller(invite, answer)
@@ -238,8 +242,8 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 assert trunk.await_response(bye).status == 200
             else:
                 byes = len(trunk.received_requests("BYE"))
-                theirs = Dialog.for_callee(came, answer.tag("To"))
-                phone.send(theirs.request(phone, "BYE", via=phone.via()))
+                trunk_dialog = Dialog.for_callee(received_invite, answer.tag("To"))
+                phone.send(trunk_dialog.request(phone, "BYE", via=phone.via()))
                 assert phone.expect(200, "BYE")
                 trunk.expect("BYE", after=byes)
 

@@ -13,15 +13,15 @@ from loadtests.phones.wire import Packet
 class WorkerCrash:
     """Kills all workers when a party receives a request such as "INVITE" or "NOTIFY 200 OK"."""
 
-    def __init__(self, server: Sipherd, party: Party, moment: str, what: str) -> None:
+    def __init__(self, server: Sipherd, party: Party, when: str, request: str) -> None:
         self.server = server
-        self.method, _, self.text = what.partition(" ")
+        self.method, _, self.text = request.partition(" ")
         self.killed: list[int] = []
-        setattr(party, f"{moment}_response_callback", self.on_request)
+        setattr(party, f"{when}_response_callback", self.on_request)
 
-    def on_request(self, got: Packet) -> None:
+    def on_request(self, request: Packet) -> None:
         """Kill the workers at the first matching request."""
-        if got.method == self.method and self.text in got.body and not self.killed:
+        if request.method == self.method and self.text in request.body and not self.killed:
             self.killed.extend(self.server.worker_pids())
             for pid in self.killed:
                 os.kill(pid, signal.SIGKILL)

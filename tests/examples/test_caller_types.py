@@ -18,7 +18,10 @@ from workers.testing.policy_kit import credentials
 
 DEFAULT_POLICY = EXAMPLES.parent / "routing.py"
 WITHOUT_CARRIERS = {"mobile"}  # its users only call each other
-POLICIES = [DEFAULT_POLICY, *(p for p in sorted(EXAMPLES.glob("*.py")) if p.stem not in WITHOUT_CARRIERS)]
+POLICIES = [
+    DEFAULT_POLICY,
+    *(p for p in sorted(EXAMPLES.glob("*.py")) if p.stem not in WITHOUT_CARRIERS),
+]
 OUTSIDE, INSIDE = "198.51.100.7:40001", "192.168.1.5:5060"
 CALLEE = "203.0.113.8:5062"  # callee of the default policy, also behind NAT
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
@@ -70,11 +73,11 @@ def test_call_is_established_and_ended(policy, uri, caller):
         line = credentials(invite.message, "INVITE", uri, "alice", "wonderland")
         headers["Proxy-Authorization"] = line.partition(": ")[2]
         *_, invite = kit.request("INVITE", uri, caller=caller, source=OUTSIDE, headers=headers)
-    place = CALLEE if policy == DEFAULT_POLICY else "192.0.2.50:5060"
+    destination = CALLEE if policy == DEFAULT_POLICY else "192.0.2.50:5060"
     user = "112" if uri in EMERGENCY_URIS else "+4930123456"
-    assert str(invite).startswith(f"{place} INVITE sip:{user}@")
+    assert str(invite).startswith(f"{destination} INVITE sip:{user}@")
     *_, answer = kit.answer(invite, 200)
     assert str(answer) == f"{OUTSIDE} 200 Answer"
     for method in ("ACK", "BYE"):
         *_, sent = kit.follow_up(answer, method)
-        assert str(sent).startswith(f"{place} {method} ")
+        assert str(sent).startswith(f"{destination} {method} ")

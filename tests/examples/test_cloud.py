@@ -126,8 +126,8 @@ def provider() -> PolicyKit:
     ],
 )
 def test_most_specific_source_identifies_the_gateway(provider, source, name):
-    found = provider.world.worker.features[Gateways].sources.find_gateway(address(source), b"")
-    assert (found and found.name) == name
+    gateway = provider.world.worker.features[Gateways].sources.find_gateway(address(source), b"")
+    assert (gateway and gateway.name) == name
 
 
 @pytest.mark.parametrize("host", ["198.51.100.99", "[::ffff:198.51.100.99]", "[2001:db8:5::9]"])

@@ -46,15 +46,20 @@ def test_settings_of_paired_nodes_match(directory, kind):
     assert two.cluster.peers == {1: one.cluster.bind}
     assert one.replicated_contents(one.cluster) == two.replicated_contents(two.cluster)
     assert {*one.cluster.tags} == {*two.cluster.tags}
-    everything = "location dialogs subscriptions profiles limits destinations waking"
-    assert one.replicated_contents(one.cluster) == {*everything.split()}
+    all_contents = "location dialogs subscriptions profiles limits destinations waking"
+    assert one.replicated_contents(one.cluster) == {*all_contents.split()}
 
 
 def test_sites_share_registrations_but_not_dialogs(directory):
     config = load_config(directory / "site-a1.toml")
-    (further,) = config.cluster.further
-    assert config.replicated_contents(further) == {"location", "profiles", "limits", "destinations"}
-    assert sorted(further.peers) == [2, 3, 4]
+    (site_cluster,) = config.cluster.further
+    assert config.replicated_contents(site_cluster) == {
+        "location",
+        "profiles",
+        "limits",
+        "destinations",
+    }
+    assert sorted(site_cluster.peers) == [2, 3, 4]
     assert sorted(config.cluster.peers) == [2]
 
 

@@ -62,7 +62,7 @@ def bindings(kit: PolicyKit) -> list[Binding]:
 
 
 @pytest.mark.parametrize(
-    ("contact", "called"),
+    ("contact", "request_uri"),
     [
         (CONTACT, CONTACT),
         (CONTACT, f"sip:bob@{EDGE}"),
@@ -74,8 +74,8 @@ def bindings(kit: PolicyKit) -> list[Binding]:
         ("sip:10.0.0.7:5062", f"sip:{EDGE}"),
     ],
 )
-def test_phone_rings_with_its_own_contact_however_pbx_rewrites_it(kit, contact, called):
-    invite = call_from_pbx(kit, register(kit, Contact=f"<{contact}>"), called)
+def test_phone_rings_with_its_own_contact_however_pbx_rewrites_it(kit, contact, request_uri):
+    invite = call_from_pbx(kit, register(kit, Contact=f"<{contact}>"), request_uri)
     assert str(invite) == f"{PHONE} INVITE {contact}"
 
 
@@ -187,17 +187,17 @@ def test_binding_keeps_flow_identity_and_is_not_limited_by_max_contacts(kit):
     for number in range(1, 13):
         contact = f'<{CONTACT}>;+sip.instance="<urn:uuid:{number}>";reg-id=2;q=0.5'
         kit.answer(register(kit, Contact=contact), 200)
-    found = {(binding.instance, binding.reg_id, binding.q) for binding in bindings(kit)}
-    assert found == {(b"<urn:uuid:%d>" % number, 2, 500) for number in range(1, 13)}
+    identities = {(binding.instance, binding.reg_id, binding.q) for binding in bindings(kit)}
+    assert identities == {(b"<urn:uuid:%d>" % number, 2, 500) for number in range(1, 13)}
 
 
 # -- two backends ---------------------------------------------------------------------------------
 
 
 def test_users_are_spread_and_each_stays_on_one_pbx(kit):
-    homes = {f"u{number}": pbx_of(register(kit, f"u{number}")) for number in range(20)}
-    assert set(homes.values()) == PBXS
-    for user, pbx in homes.items():
+    pbx_by_user = {f"u{number}": pbx_of(register(kit, f"u{number}")) for number in range(20)}
+    assert set(pbx_by_user.values()) == PBXS
+    for user, pbx in pbx_by_user.items():
         aor, anonymous = f"sip:{user}@example.com", "sip:anonymous@anonymous.invalid"
         for method, caller, headers in (
             ("INVITE", aor, {}),

@@ -98,7 +98,7 @@ VOICEMAIL_INVITE = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
 
 
 @pytest.mark.parametrize(
-    ("situation", "told"),
+    ("situation", "expected"),
     [
         ("off", VOICEMAIL_INVITE),
         ("busy", VOICEMAIL_INVITE),
@@ -111,11 +111,11 @@ VOICEMAIL_INVITE = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
         ("OPTIONS", "192.0.2.1:5060 405 Method Not Allowed"),
     ],
 )
-def test_provider_guide_example_routes_calls(tmp_path, situation, told):
+def test_provider_guide_example_routes_calls(tmp_path, situation, expected):
     """Uses the two files exactly as printed in docs/provider.md."""
     for name, text in zip(("sipherd.toml", "routing.py"), PROVIDER, strict=False):
         (tmp_path / name).write_text(text)
     certificate(tmp_path, "sip.example.com", stem="tls")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"+4930555100": "secret"})
     down = partial(rejected_by_carrier, status=503)
-    assert told in [str(datagram) for datagram in SITUATIONS.get(situation, down)(kit)]
+    assert expected in [str(datagram) for datagram in SITUATIONS.get(situation, down)(kit)]

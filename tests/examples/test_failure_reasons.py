@@ -21,14 +21,14 @@ def kit_of(script: str, **more: object) -> PolicyKit:
     return PolicyKit(EXAMPLES / f"{script}.py", **{"profiles": [], **more})
 
 
-def history_texts(kit: PolicyKit, about: bytes) -> list[str]:
+def history_texts(kit: PolicyKit, subject: bytes) -> list[str]:
     """Return the history texts about a user, newest first."""
     history = History.create(None, MIN_FILE_BYTES)
     for event in kit.world.log.history_events:
         history.add(event)
     for key, payload in kit.world.worker.dialog_tracker.store.table.scan(0, 100)[0]:
         history.add(call_history_event(decode(key, payload)))
-    return [describe_history_event(history, event, about) for event in history.search(about, 9)]
+    return [describe_history_event(history, event, subject) for event in history.search(subject, 9)]
 
 
 def wrong_password() -> str:
@@ -38,9 +38,9 @@ def wrong_password() -> str:
         kit.request(
             "REGISTER", "sip:example.com", caller=BOB, to=BOB, headers=contact, password="old"
         )
-    (answer,) = history_texts(kit, KEY)
-    assert ", 3 times since" in answer
-    return answer
+    (explanation,) = history_texts(kit, KEY)
+    assert ", 3 times since" in explanation
+    return explanation
 
 
 def registration_expired() -> str:
@@ -94,7 +94,7 @@ def unknown_callee() -> str:
 
 
 def test_six_failures_have_six_distinct_explanations():
-    found = {
+    explanations = {
         "rejected locally: wrong password": wrong_password(),
         "no phone is registered since": registration_expired(),
         'rejected by gateway south: 403 "Destination not allowed"': carrier_rejects(),
@@ -102,6 +102,6 @@ def test_six_failures_have_six_distinct_explanations():
         'the limit "trunk" was reached': over_the_limit(),
         "no phone is registered, and none was recently": unknown_callee(),
     }
-    for words, answer in found.items():
-        assert words in answer
-    assert len(set(found.values())) == 6
+    for expected, explanation in explanations.items():
+        assert expected in explanation
+    assert len(set(explanations.values())) == 6

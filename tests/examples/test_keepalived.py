@@ -9,7 +9,7 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
 
 
 @pytest.mark.parametrize(
-    ("said", "told"),
+    ("said", "priority"),
     [
         ("0 serving", "10"),
         ("2 serving, but not synchronised: node 2 is unreachable", "0"),
@@ -20,16 +20,19 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
         ("0 serving\n1 not serving: the server is stopping", "-254"),
     ],
 )
-def test_keepalived_prefers_fully_synced_node(tmp_path, said, told):
+def test_keepalived_prefers_fully_synced_node(tmp_path, said, priority):
     server, health = tmp_path / "sipherd", tmp_path / "health"
     server.write_text(f'#!/bin/sh\necho "$@" >"{tmp_path}/words"\ncat <<\'END\'\n{said}\nEND\n')
     server.chmod(0o755)
     text = (FAILOVER / "tell-keepalived").read_text()
-    for installed, here in (("/opt/sipherd/bin/sipherd", server), ("/run/sipherd-health", health)):
+    for installed, local_path in (
+        ("/opt/sipherd/bin/sipherd", server),
+        ("/run/sipherd-health", health),
+    ):
         assert installed in text
-        text = text.replace(installed, str(here))
+        text = text.replace(installed, str(local_path))
     subprocess.run(["sh", "-c", text, "tell-keepalived", "-c", "FILE"], check=True, timeout=30)
-    assert health.read_text() == f"{told}\n"
+    assert health.read_text() == f"{priority}\n"
     assert (tmp_path / "words").read_text() == "health -c FILE --watch\n"
 
 

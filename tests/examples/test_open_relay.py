@@ -68,8 +68,8 @@ def forwarded_abuse(script: Path) -> list[str]:
         },
     )
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    ours = kit.world.worker.identity.listeners[0].hostport.decode()
-    found = []
+    server_address = kit.world.worker.identity.listeners[0].hostport.decode()
+    forwarded = []
     for method, uri, caller, tag, route in itertools.product(
         METHODS, REQUEST_URIS, CALLERS, ("", ";tag=forged"), ROUTES
     ):
@@ -77,12 +77,12 @@ def forwarded_abuse(script: Path) -> list[str]:
             continue
         headers = {"To": f"<{uri}>{tag}"}
         if ROUTES[route]:
-            headers["Route"] = ROUTES[route].replace("OURS", ours)
+            headers["Route"] = ROUTES[route].replace("OURS", server_address)
         for sent in kit.request(method, uri, caller=caller, source=SENDER, headers=headers):
             if sent.to.host.decode() in (THIRD_PARTY, CARRIER):
-                found.append(f"{method} {uri} from {caller}, To{tag}, {route}: {sent}")
+                forwarded.append(f"{method} {uri} from {caller}, To{tag}, {route}: {sent}")
     assert kit.count("sipherd:policy_errors") == 0, kit.log
-    return found
+    return forwarded
 
 
 def write_policy(directory: Path, source: str) -> Path:

@@ -37,8 +37,10 @@ def cells() -> Iterator[tuple[str, str, str]]:
         [cell.strip() for cell in line.strip("|").split("|")]
         for line in re.findall(r"^\|.*", table, re.M)
     ]
-    for what, *answers in rows[2:]:
-        yield from ((what, who, answer) for who, answer in zip(rows[0][1:], answers, strict=True))
+    for action, *verdicts in rows[2:]:
+        yield from (
+            (action, sender, verdict) for sender, verdict in zip(rows[0][1:], verdicts, strict=True)
+        )
 
 
 class Harness:
@@ -61,9 +63,15 @@ class Harness:
 
     def request(self, method: str, uri: str, to: str = "", **headers: str) -> list[Sent]:
         caller, source, password = SENDERS[self.sender]
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
+        header_values = {name.replace("_", "-"): value for name, value in headers.items()}
         return self.kit.request(
-            method, uri, caller=caller, to=to, source=source, headers=named, password=password
+            method,
+            uri,
+            caller=caller,
+            to=to,
+            source=source,
+            headers=header_values,
+            password=password,
         )
 
     def reaches_bob(self, method: str, **headers: str) -> list[Sent]:
@@ -87,7 +95,8 @@ def call(harness: Harness) -> bool:
 
 def call_external_number(harness: Harness) -> bool:
     return any(
-        datagram.line.startswith("INVITE") for datagram in harness.request("INVITE", "sip:x@192.0.2.99")
+        datagram.line.startswith("INVITE")
+        for datagram in harness.request("INVITE", "sip:x@192.0.2.99")
     )
 
 
@@ -107,9 +116,9 @@ def force_auto_answer(harness: Harness) -> bool:
     )
     left = [invite.message.named(name) for name in (b"Call-Info", b"Alert-Info", b"Answer-Mode")]
     assert b"purpose=icon" in left[0][0], "Call-Info with an icon is kept"
-    said = [b"answer" in b"".join(left[0]), bool(left[1]), bool(left[2])]
-    assert len(set(said)) == 1
-    return said[0]
+    forwarded = [b"answer" in b"".join(left[0]), bool(left[1]), bool(left[2])]
+    assert len(set(forwarded)) == 1
+    return forwarded[0]
 
 
 def restart(harness: Harness) -> bool:
@@ -133,7 +142,7 @@ def pick_up_call(harness: Harness) -> bool:
 def end(harness: Harness) -> bool:
     """Try to end a call knowing its Call-ID and tags, but not the server's signed Route."""
     kit, invite = harness.kit, harness.start_third_party_call()
-    answer = kit.answer(invite, 200)[-1].message
+    verdict = kit.answer(invite, 200)[-1].message
     if harness.sender == "Operators":  # dlg_end_dlg makes the call's worker do this
         tracker = kit.world.worker.dialog_tracker
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
@@ -144,9 +153,9 @@ def end(harness: Harness) -> bool:
         BYE sip:bob@{BOBS_PHONE} SIP/2.0
         Via: SIP/2.0/UDP {SENDERS[harness.sender][1]};branch=z9hG4bKx
         Route: <sip:192.0.2.100:5060;lr>
-        From: <{CAROL}>;tag={answer.from_tag.decode()}
-        To: <{BOB}>;tag={answer.to_tag.decode()}
-        Call-ID: {answer.call_id.decode()}
+        From: <{CAROL}>;tag={verdict.from_tag.decode()}
+        To: <{BOB}>;tag={verdict.to_tag.decode()}
+        Call-ID: {verdict.call_id.decode()}
         CSeq: 9 BYE
         Max-Forwards: 70
         """
@@ -167,11 +176,13 @@ ACTIONS: dict[str, Callable[[Harness], bool]] = {
 }
 
 
-@pytest.mark.parametrize(("what", "who", "answer"), [cell for cell in cells() if cell[2] != "–"])
-def test_policy_matches_permission_table_cell(tmp_path, what, who, answer):
-    assert answer in ("yes", "no")
-    assert ACTIONS[what](Harness(tmp_path, who)) == (answer == "yes")
+@pytest.mark.parametrize(
+    ("action", "sender", "verdict"), [cell for cell in cells() if cell[2] != "–"]
+)
+def test_policy_matches_permission_table_cell(tmp_path, action, sender, verdict):
+    assert verdict in ("yes", "no")
+    assert ACTIONS[action](Harness(tmp_path, sender)) == (verdict == "yes")
 
 
 def test_every_action_is_in_the_table():
-    assert {what for what, _, _ in cells()} == set(ACTIONS)
+    assert {action for action, _, _ in cells()} == set(ACTIONS)

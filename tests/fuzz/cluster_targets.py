@@ -85,13 +85,13 @@ def dialog_records(data: bytes) -> None:
     for leg in record.callees:
         for to_caller in (False, True):
             try:
-                way = routing_to_party(record.caller if to_caller else leg)
+                routing = routing_to_party(record.caller if to_caller else leg)
             except BadMessage:
                 continue
             bye = build_in_dialog_request(
-                record, leg, to_caller, "BYE", leg.cseq, way, b"Via: x\r\n"
+                record, leg, to_caller, "BYE", leg.cseq, routing, b"Via: x\r\n"
             )
-            assert bye.count(b"\n") == bye.count(b"\r\n") == 9 + bool(way.routes), bye
+            assert bye.count(b"\n") == bye.count(b"\r\n") == 9 + bool(routing.routes), bye
 
 
 def node() -> Cluster:
@@ -112,8 +112,8 @@ def peer(data: bytes) -> None:
     for sequence, epoch in ((0, 1), (1, 1), (2**64 - 1, 1), (1, 2)):
         cluster.on_frame(make_frame(kind, body, sequence, epoch), 10, WALL + 10)
         cluster.tick(20, WALL + 20)
-        for _, _, answer in cluster.drain_outbox():
-            frames.decode(answer)
+        for _, _, response in cluster.drain_outbox():
+            frames.decode(response)
     check(cluster)
     for handshake_frame in HANDSHAKE_FRAMES:
         cluster.on_frame(handshake_frame, 30, WALL + 30)

@@ -37,10 +37,15 @@ WALL = 1_700_000_000_000
 
 def location() -> bytes:
     """Return a location record with a binding and a tombstone."""
-    live, gone = Binding(b"sip:a@192.0.2.1", b"call", 7), Binding(b"sip:b@192.0.2.1")
+    live, tombstone = Binding(b"sip:a@192.0.2.1", b"call", 7), Binding(b"sip:b@192.0.2.1")
     live.version, live.origin, live.instance, live.reg_id = WALL << 16, 1, b"<urn:uuid:1>", 1
-    gone.version, gone.origin, gone.flags, gone.expires = WALL << 16 | 1, 1, TOMBSTONE_FLAG, 1
-    return encode_bindings([live, gone])
+    tombstone.version, tombstone.origin, tombstone.flags, tombstone.expires = (
+        WALL << 16 | 1,
+        1,
+        TOMBSTONE_FLAG,
+        1,
+    )
+    return encode_bindings([live, tombstone])
 
 
 def dialog() -> bytes:
@@ -112,12 +117,12 @@ def mutated(draw: st.DrawFn) -> tuple[int, bytes]:
     body = bytearray(BODIES[kind])
     for _ in range(draw(st.integers(0, 4))):
         at = draw(st.integers(0, max(0, min(len(body), 600) - 1)))
-        how = draw(st.integers(0, 3))
-        if how == 0 and body:
+        mutation = draw(st.integers(0, 3))
+        if mutation == 0 and body:
             body[at] = draw(st.sampled_from([0, 1, 0x7F, 0x80, 0xFF]))
-        elif how == 1:
+        elif mutation == 1:
             del body[at : at + draw(st.integers(1, 8))]
-        elif how == 2:
+        elif mutation == 2:
             body[at:at] = draw(st.binary(max_size=8))
         else:
             del body[at:]

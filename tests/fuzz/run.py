@@ -52,14 +52,14 @@ def main(name: str, arguments: list[str]) -> None:
     from tests.fuzz.corpus import PIECES, SEEDS
 
     with tempfile.TemporaryDirectory() as directory:
-        seeds, words = Path(directory, "seeds"), Path(directory, "words")
+        seeds, dictionary = Path(directory, "seeds"), Path(directory, "words")
         seeds.mkdir()
         for number, data in enumerate([*SEEDS, *frames.SEEDS, frames.location(), frames.dialog()]):
             Path(seeds, f"{number:03}").write_bytes(data)
-        words.write_text(
+        dictionary.write_text(
             "".join('"' + "".join(f"\\x{byte:02x}" for byte in piece) + '"\n' for piece in PIECES)
         )
-        options = [sys.argv[0], f"-dict={words}", "-max_len=4096", *arguments, str(seeds)]
+        options = [sys.argv[0], f"-dict={dictionary}", "-max_len=4096", *arguments, str(seeds)]
         atheris.Setup(options, target)
         atheris.Fuzz()
 

@@ -89,18 +89,18 @@ def _uri_fields(parsed: message.Message) -> tuple[object, ...]:
 
 def _other_headers(parsed: message.Message) -> list[tuple[bytes, bytes]]:
     """Return the raw bytes of every header except Via and Max-Forwards."""
-    found = []
+    headers = []
     for index in range(parsed.header_count):
         number, name, value, end, _ = parsed.header_line_offsets(index)
         if number not in (h.VIA, h.MAX_FORWARDS):
-            found.append((parsed.data[name:value], parsed.data[value:end]))
-    return found
+            headers.append((parsed.data[name:value], parsed.data[value:end]))
+    return headers
 
 
 def parse_credentials(data: bytes) -> None:
     """Check that credentials are rejected or survive a format/parse round trip."""
     try:
-        found = credentials.parse_credentials(data)
+        parsed = credentials.parse_credentials(data)
     except BadMessage as error:
         refused: BadMessage | None = error
     else:
@@ -108,24 +108,28 @@ def parse_credentials(data: bytes) -> None:
     if refused is not None:
         assert refused.status == 400
         return
-    if found is None:
+    if parsed is None:
         assert not data[:7].lower().startswith(b"digest ")
         return
-    assert 0 < len(found.username) <= 256
-    assert not set(found.username) & {0, 10, 13, 34, 92, 127}
-    found.username.decode()
-    assert len(found.response) in (0, 32, 64) or not found.algorithm
-    assert (found.qop == 0) == (found.nc == 0) == (not found.nc_text)
-    said = b'Digest username="%b", realm="%b", nonce="%b", uri="%b", response="%b"' % (
-        *(found.username, found.realm, found.nonce, found.uri, found.response),
+    assert 0 < len(parsed.username) <= 256
+    assert not set(parsed.username) & {0, 10, 13, 34, 92, 127}
+    parsed.username.decode()
+    assert len(parsed.response) in (0, 32, 64) or not parsed.algorithm
+    assert (parsed.qop == 0) == (parsed.nc == 0) == (not parsed.nc_text)
+    formatted = b'Digest username="%b", realm="%b", nonce="%b", uri="%b", response="%b"' % (
+        *(parsed.username, parsed.realm, parsed.nonce, parsed.uri, parsed.response),
     )
-    if found.algorithm:
-        said += b", algorithm=" + digest_algorithms.DIGEST_NAMES[found.algorithm]
-    if found.qop:
-        said += b', qop=%b, nc=%b, cnonce="%b"' % (found.qop_text, found.nc_text, found.cnonce)
-    if found.algorithm:
-        again = credentials.parse_credentials(said)
-        assert _fields(again, CREDENTIALS) == _fields(found, CREDENTIALS)
+    if parsed.algorithm:
+        formatted += b", algorithm=" + digest_algorithms.DIGEST_NAMES[parsed.algorithm]
+    if parsed.qop:
+        formatted += b', qop=%b, nc=%b, cnonce="%b"' % (
+            parsed.qop_text,
+            parsed.nc_text,
+            parsed.cnonce,
+        )
+    if parsed.algorithm:
+        again = credentials.parse_credentials(formatted)
+        assert _fields(again, CREDENTIALS) == _fields(parsed, CREDENTIALS)
 
 
 def rebuild(data: bytes) -> None:
@@ -156,15 +160,15 @@ def _rebuild_request(parsed: message.Message, fixed: bytes) -> None:
     assert _uri_fields(sent) == _uri_fields(parsed)
     assert _other_headers(sent) == _other_headers(parsed)
     assert (sent.body, sent.max_forwards) == (parsed.body, 69)
-    back = message.parse(
+    response = message.parse(
         patching.build_response(parsed, 200, b"OK", b"mine", via_params=fixed, record_route=True)
     )
-    assert _uri_fields(back)[2:] == _uri_fields(parsed)[2:]
-    assert back.to_tag == (parsed.to_tag or b"mine")
+    assert _uri_fields(response)[2:] == _uri_fields(parsed)[2:]
+    assert response.to_tag == (parsed.to_tag or b"mine")
     received = message.parse(patching.build_response(sent, 486, b"Busy", b"theirs"))
     assert message.parse(patching.build_forwarded_response(received)).branch == parsed.branch
-    for made in (patching.build_ack(sent, received), patching.build_cancel(sent)):
-        assert message.parse(made).branch == sent.branch
+    for built in (patching.build_ack(sent, received), patching.build_cancel(sent)):
+        assert message.parse(built).branch == sent.branch
 
 
 FIELDS = [
@@ -246,7 +250,7 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
     sip, scan_, uri_ = modules["message"], modules["scanner"], modules["uri"]
     headers_, patching_ = modules["headers"], modules["patching"]
     source = modules["address"].Address.parse(b"198.51.100.66", 40000)
-    found: list[object] = [
+    results: list[object] = [
         scan_.classify_datagram(data),
         scan_.find_call_id_offsets(data),
         scan_.datagram_call_id_hash(data),
@@ -257,33 +261,35 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
         (uri_.parse_uri, URI),
     ):
         made = result_or_error(call, data)
-        found.append(made if isinstance(made, tuple) else _fields(made, names))
+        results.append(made if isinstance(made, tuple) else _fields(made, names))
     for call in (headers_.split_commas, headers_.parse_expires):
-        found.append(result_or_error(call, data if call is headers_.parse_expires else data[:200]))
+        results.append(
+            result_or_error(call, data if call is headers_.parse_expires else data[:200])
+        )
     contacts = result_or_error(headers_.parse_contacts, [data])
     if isinstance(contacts, list):
         contacts = [_fields(one, CONTACT) for one in contacts]
-    found.append(contacts)
-    given = result_or_error(modules["credentials"].parse_credentials, data)
-    whole = given is None or isinstance(given, tuple)
-    found.append(given if whole else _fields(given, CREDENTIALS))
+    results.append(contacts)
+    credentials_result = result_or_error(modules["credentials"].parse_credentials, data)
+    whole = credentials_result is None or isinstance(credentials_result, tuple)
+    results.append(credentials_result if whole else _fields(credentials_result, CREDENTIALS))
     parsed = result_or_error(sip.parse, data)
     if isinstance(parsed, tuple):
-        return [*found, parsed]
-    found.append(_fields(parsed, FIELDS))
-    found.append([parsed.header_line_offsets(index) for index in range(parsed.header_count)])  # type: ignore[attr-defined]
-    found.append([result_or_error(parsed.values, number) for number in range(64)])  # type: ignore[attr-defined]
-    found.append(result_or_error(patching_.top_via_with_received, parsed, source))
-    found.append(result_or_error(patching_.build_forwarded_response, parsed))
-    found.append(
+        return [*results, parsed]
+    results.append(_fields(parsed, FIELDS))
+    results.append([parsed.header_line_offsets(index) for index in range(parsed.header_count)])  # type: ignore[attr-defined]
+    results.append([result_or_error(parsed.values, number) for number in range(64)])  # type: ignore[attr-defined]
+    results.append(result_or_error(patching_.top_via_with_received, parsed, source))
+    results.append(result_or_error(patching_.build_forwarded_response, parsed))
+    results.append(
         result_or_error(
             patching_.build_forwarded_request, parsed, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", 5, 1
         )
     )
-    found.append(
+    results.append(
         result_or_error(patching_.build_response, parsed, 100, b"Trying", b"t", b"A: b\r\n")
     )
-    return found
+    return results
 
 
 COMPILED = {

@@ -13,32 +13,32 @@ FUZZ_SETTINGS = settings(
 
 
 @FUZZ_SETTINGS
-@given(made=frames.mutated())
-def test_mutated_frames_round_trip_or_are_rejected(made):
-    cluster_targets.frame(frames.make_frame(*made))
+@given(mutation=frames.mutated())
+def test_mutated_frames_round_trip_or_are_rejected(mutation):
+    cluster_targets.frame(frames.make_frame(*mutation))
 
 
 @FUZZ_SETTINGS
-@given(made=frames.mutated())
-def test_node_survives_mutated_frames(made):
-    kind, body = made
+@given(mutation=frames.mutated())
+def test_node_survives_mutated_frames(mutation):
+    kind, body = mutation
     cluster_targets.peer(bytes([kind]) + body)
 
 
 @FUZZ_SETTINGS
-@given(places=st.lists(st.tuples(st.integers(0, 300), st.integers(0, 255)), max_size=4))
-def test_mutated_location_records_are_handled(places):
+@given(edits=st.lists(st.tuples(st.integers(0, 300), st.integers(0, 255)), max_size=4))
+def test_mutated_location_records_are_handled(edits):
     data = bytearray(frames.location())
-    for at, value in places:
+    for at, value in edits:
         data[at % len(data)] = value
     cluster_targets.location_records(bytes(data))
 
 
 @FUZZ_SETTINGS
-@given(places=st.lists(st.tuples(st.integers(0, 700), st.integers(0, 255)), max_size=4))
-def test_mutated_dialog_records_are_handled(places):
+@given(edits=st.lists(st.tuples(st.integers(0, 700), st.integers(0, 255)), max_size=4))
+def test_mutated_dialog_records_are_handled(edits):
     data = bytearray(frames.dialog())
-    for at, value in places:
+    for at, value in edits:
         data[at % len(data)] = value
     cluster_targets.dialog_records(bytes(data))
 

@@ -44,11 +44,11 @@ def register_mesh(world: World, qs: bool) -> None:
     for number in range(USERS):
         others = [other for other in range(USERS) if other != number][:PHONE_COUNT]
         contacts = [
-            f"Contact: <sip:u{other}@example.com;maddr={REFLECTOR}>" + (f";q=0.{place}" * qs)
-            for place, other in enumerate(others)
+            f"Contact: <sip:u{other}@example.com;maddr={REFLECTOR}>" + (f";q=0.{index}" * qs)
+            for index, other in enumerate(others)
         ]
-        (answer,) = world.deliver(datagram("REGISTER", f"u{number}", *contacts), ATTACKER)
-        assert answer.message.status == 200
+        (response,) = world.deliver(datagram("REGISTER", f"u{number}", *contacts), ATTACKER)
+        assert response.message.status == 200
 
 
 def count_amplification(world: World, data: bytes) -> int:

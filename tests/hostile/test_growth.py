@@ -64,7 +64,10 @@ INPUTS: dict[str, tuple[Callable[[bytes], object], Callable[[int], bytes]]] = {
         lambda size: message(b'Subject: "' + b"\\\1" * (size // 2) + b'"'),
     ),
     "codecs": (parse_or_reject, codecs),
-    "streams": (parse_or_reject, lambda size: message_with_body(b"m=audio 1 RTP/AVP 1\n" * (size // 20))),
+    "streams": (
+        parse_or_reject,
+        lambda size: message_with_body(b"m=audio 1 RTP/AVP 1\n" * (size // 20)),
+    ),
     "parts": (
         parse_or_reject,
         lambda size: message_with_body(b"--x\r\n" * (size // 5), b"multipart/mixed;boundary=x"),
@@ -87,5 +90,7 @@ def seconds(read: Callable[[bytes], object], data: bytes) -> float:
 
 @pytest.mark.parametrize("name", INPUTS)
 def test_parse_time_grows_linearly(name):
-    read, made = INPUTS[name]
-    assert seconds(read, made(SIZE_RATIO * SMALL_BYTES)) < MAX_TIME_RATIO * seconds(read, made(SMALL_BYTES))
+    read, build = INPUTS[name]
+    assert seconds(read, build(SIZE_RATIO * SMALL_BYTES)) < MAX_TIME_RATIO * seconds(
+        read, build(SMALL_BYTES)
+    )

@@ -50,10 +50,11 @@ class Flood:
         for sent in range(ROUND):
             self.number += 1
             if sent % (10 * BATCH) == 0:
-                here = CALLER.hostport.decode()
+                caller_address = CALLER.hostport.decode()
                 self.send(
                     instantiate_template(
-                        build_request_template("REGISTER", "callee", here, CONTACT), self.number
+                        build_request_template("REGISTER", "callee", caller_address, CONTACT),
+                        self.number,
                     )
                 )
             good = instantiate_template(chance.choice(self.templates), self.number)
@@ -88,9 +89,9 @@ def test_mutated_messages_leak_no_memory(flood):
 
 @pytest.mark.compiled
 def test_leak_check_detects_retained_objects(flood):
-    kept: list[bytes] = []
+    retained: list[bytes] = []
     before = flood.round()
-    assert flood.round(kept.append) - before > MAX_BLOCKS_PER_MESSAGE * ROUND
+    assert flood.round(retained.append) - before > MAX_BLOCKS_PER_MESSAGE * ROUND
 
 
 RULES, VERIFIER = RegistrarRules([b"example.com"]), DigestVerifier()
@@ -112,12 +113,12 @@ def phone(number: int) -> None:
 
 
 @pytest.mark.compiled  # pure Python is too slow to reach the limits
-@pytest.mark.parametrize(("look", "most"), [(host, 65_536), (login, 1_024), (phone, 1_024)])
-def test_caches_have_a_size_limit(look, most):
-    """A full cache is cleared, so after another `most` entries it has the same size."""
-    for number in range(most):
-        look(number)
+@pytest.mark.parametrize(("fill_entry", "limit"), [(host, 65_536), (login, 1_024), (phone, 1_024)])
+def test_caches_have_a_size_limit(fill_entry, limit):
+    """A full cache is cleared, so after another `limit` entries it has the same size."""
+    for number in range(limit):
+        fill_entry(number)
     before = sys.getallocatedblocks()
-    for number in range(most, 2 * most):
-        look(number)
-    assert sys.getallocatedblocks() - before < most // 4
+    for number in range(limit, 2 * limit):
+        fill_entry(number)
+    assert sys.getallocatedblocks() - before < limit // 4

@@ -13,7 +13,7 @@ from proxy.sip.patching import build_forwarded_request, build_response, top_via_
 from proxy.sip.scanner import classify_datagram, datagram_call_id_hash, find_call_id_offsets
 from proxy.sip.stun import stun_binding_response
 from proxy.sip.uri import aor_key, parse_uri
-from tests.support.sip.hostile_messages import REQUEST_LINE, HEADERS, INPUTS, Hostile
+from tests.support.sip.hostile_messages import HEADERS, INPUTS, REQUEST_LINE, Hostile
 from tests.support.sip.wire import parse_fully, wire
 
 SOURCE = Address.parse(b"198.51.100.66", 40000)
@@ -43,18 +43,18 @@ def test_scanner_and_error_response_survive_input(case):
     assert find_call_id_offsets(case.data) >= -1
     assert datagram_call_id_hash(case.data) >= 0
     assert stun_binding_response(case.data, SOURCE) == b""
-    answer = build_parse_error_response(case.data, BadMessage("No"), SOURCE)
-    if answer is not None:
-        assert parse_response(answer).startswith(b"SIP/2.0 400 No\r\n")
-        assert len(answer) < len(case.data) + 200
+    response = build_parse_error_response(case.data, BadMessage("No"), SOURCE)
+    if response is not None:
+        assert parse_response(response).startswith(b"SIP/2.0 400 No\r\n")
+        assert len(response) < len(case.data) + 200
 
 
-def parse_response(answer: bytes) -> bytes:
-    head, blank, body = answer.partition(b"\r\n\r\n")
+def parse_response(response: bytes) -> bytes:
+    head, blank, body = response.partition(b"\r\n\r\n")
     assert blank
     assert body == b""
     assert b"\n" not in head.replace(b"\r\n", b"")
-    return answer
+    return response
 
 
 ACCEPTED = [case for case in INPUTS if case.parse_status == 0 and case.name != "headers_128"]
@@ -94,14 +94,14 @@ SMUGGLED = ["X-Bypass-me", "Route", "P-Asserted-Identity", "Call-ID", "To", "Con
 @pytest.mark.parametrize("name", SMUGGLED)
 def test_byte_before_colon_cannot_smuggle_a_header(name):
     """CVE-2020-28361: one parser sees an unknown header, and the next one obeys it."""
-    kept = "".join(
+    other_headers = "".join(
         line for line in HEADERS.splitlines(keepends=True) if not line.startswith(name + ":")
     )
     value = {"Call-ID": "evil", "To": "<sip:ben@example.com>", "Content-Length": "0"}.get(
         name, "<sip:evil.example.com;lr>"
     )
     for byte in range(256):
-        data = wire(REQUEST_LINE + kept)[:-2] + name.encode() + bytes((byte,))
+        data = wire(REQUEST_LINE + other_headers)[:-2] + name.encode() + bytes((byte,))
         data += b": " + value.encode() + b"\r\n\r\n"
         try:
             message = parse(data)

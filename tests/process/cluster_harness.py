@@ -58,14 +58,14 @@ def start_both(one: Server, other: Server) -> tuple[Server, Server]:
 
 
 def status(server: Server) -> dict[str, Any]:
-    found: list[dict[str, Any]] = server.ctl("cluster_status")["Clusters"]
-    return found[0] if found else {"synced": False, "digest": "", "records": 0}
+    clusters: list[dict[str, Any]] = server.ctl("cluster_status")["Clusters"]
+    return clusters[0] if clusters else {"synced": False, "digest": "", "records": 0}
 
 
 def peer_of(server: Server) -> dict[str, Any]:
     """Return a node's clusterer_list entry for its first peer."""
-    found: dict[str, Any] = server.ctl("clusterer_list")["Clusters"][0]["Nodes"][0]
-    return found
+    peer: dict[str, Any] = server.ctl("clusterer_list")["Clusters"][0]["Nodes"][0]
+    return peer
 
 
 def statistic(server: Server, name: str) -> int:
@@ -80,9 +80,9 @@ def register(server: Server, user: str, cseq: int = 1, expires: int = 600) -> No
 
 def has_binding(server: Server, user: str) -> bool:
     """Return True if a user is registered, using a command that is cheap enough to poll."""
-    answer = send_command(server.runtime_dir, "ul_show_contact", ["location", user])
-    assert "result" in answer or answer["error"]["message"] == "AOR not found", answer
-    return "result" in answer
+    response = send_command(server.runtime_dir, "ul_show_contact", ["location", user])
+    assert "result" in response or response["error"]["message"] == "AOR not found", response
+    return "result" in response
 
 
 def phones(server: Server) -> list[dict[str, Any]]:
@@ -98,8 +98,8 @@ def are_equal(one: Server, other: Server) -> bool:
 def clusterer(server: Server) -> int:
     """Return the clusterer's PID, waiting until a killed one has been replaced."""
 
-    def found() -> int:
+    def live_pid() -> int:
         pid = server.children().get("clusterer", 0)
         return pid if pid and is_alive(pid) else 0
 
-    return int(wait_for(found))
+    return int(wait_for(live_pid))

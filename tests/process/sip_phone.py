@@ -37,8 +37,8 @@ class OptionsPhone(Phone):
         """Return True if every request gets a response, except those counted as dropped."""
         missing = set(call_ids)
 
-        def was_last(got: Packet) -> bool:
-            missing.discard(got.get("call-id"))
+        def was_last(response: Packet) -> bool:
+            missing.discard(response.get("call-id"))
             return not missing
 
         return self.receive_matching(was_last, within_s) is not None or len(missing) <= self.lost()

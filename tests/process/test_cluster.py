@@ -77,16 +77,16 @@ def test_node_with_wrong_key_cannot_replicate(pair, tmp_path):
         file = tmp_path / f"{own}.key"
         return f'key_file = "{file}"\npeer_keys = {{ {2 if own != 2 else 1} = "{public}" }}'
 
-    stranger = pair.node(1, pair.url(2), keys(3, 2)).start()
+    intruder = pair.node(1, pair.url(2), keys(3, 2)).start()
     two = pair.node(2, pair.url(1), keys(2, 1)).start()
     wait_for(lambda: statistic(two, "connections_refused") > 0)
     assert "cluster connection rejected source=127.0.0.1" in wait_for(
         lambda: two.log if "cluster connection rejected" in two.log else ""
     )
-    wait_for(lambda: "this node is refused by=2" in stranger.log)
-    register(stranger, "mallory")
-    assert peer_of(stranger)["link_state"] == "Down"
-    assert stranger.stop() == 0
+    wait_for(lambda: "this node is refused by=2" in intruder.log)
+    register(intruder, "mallory")
+    assert peer_of(intruder)["link_state"] == "Down"
+    assert intruder.stop() == 0
     one = pair.node(1, pair.url(2), keys(1, 2)).start()
     register(one, "alice")
     wait_for(lambda: has_binding(two, "alice"))
@@ -158,23 +158,23 @@ def replace_clusterer(server: Server) -> None:
 
 def test_full_disk_does_not_stop_clusterer(two):
     one, other = two
-    beside = one.runtime_dir / "cluster.new"
-    beside.mkdir()  # makes writing the file fail
+    temporary_file = one.runtime_dir / "cluster.new"
+    temporary_file.mkdir()  # makes writing the file fail
     before = saved_state(one)
     replace_clusterer(one)
     register(one, "alice")
     wait_for(lambda: has_binding(other, "alice") and are_equal(one, other))
     assert one.log.count("cannot write cluster state file") == 1
     assert saved_state(one) == before
-    beside.rmdir()
+    temporary_file.rmdir()
     wait_for(lambda: saved_state(one) != before)
     assert f'"epoch":{one.ctl("cluster_status")["Epoch"]}' in saved_state(one)
     assert one.ctl("get_statistics", ["sipherd:restarts"]) == {"sipherd:restarts": 1}
 
 
 def capabilities(server: Server) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = server.ctl("clusterer_list_cap")["Clusters"][0]["Capabilities"]
-    return found
+    entries: list[dict[str, Any]] = server.ctl("clusterer_list_cap")["Clusters"][0]["Capabilities"]
+    return entries
 
 
 def test_removed_node_is_ignored_until_reload(two):
@@ -194,12 +194,12 @@ def test_removed_node_is_ignored_until_reload(two):
 
 
 def peer_url(server: Server, number: int) -> str:
-    (found,) = re.findall(rf'{number} = "tcp:[^"]*"', server.config_path.read_text())
-    return str(found)
+    (url,) = re.findall(rf'{number} = "tcp:[^"]*"', server.config_path.read_text())
+    return str(url)
 
 
 @pytest.mark.parametrize(
-    ("method", "values", "words"),
+    ("method", "values", "error"),
     [
         ("clusterer_shtag_set_active", ["none/1"], "Sharing tag not found"),
         ("clusterer_shtag_set_active", ["vip/7"], "Sharing tag not found"),
@@ -214,12 +214,12 @@ def peer_url(server: Server, number: int) -> str:
         ("ul_cluster_sync", [], "No other node can be reached"),
     ],
 )
-def test_invalid_cluster_commands_return_errors(lonely, method, values, words):
-    assert words in error_text(lonely, method, *values)
+def test_invalid_cluster_commands_return_errors(lone_node, method, values, error):
+    assert error in error_text(lone_node, method, *values)
 
 
 @pytest.fixture(scope="module")
-def lonely(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+def lone_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A node whose only peer is not running."""
     directory = tmp_path_factory.mktemp("lonely")
     pair = Pair(lambda settings, worker: Server(directory, settings, worker))
@@ -292,17 +292,17 @@ def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
 def test_two_clusters_share_one_bus(pair):
     """Nodes 1 and 2 share registrations; all three share rate limits."""
 
-    def further(*peers: int) -> str:
+    def second_cluster(*peers: int) -> str:
         urls = ", ".join(pair.url(number) for number in peers)
         return (
             "insecure = true\n[[cluster.further]]\nid = 9\nseed = true\n"
             f'contents = ["limits"]\npeers = {{ {urls} }}'
         )
 
-    one = pair.node(1, pair.url(2), further(2, 3)).start()
-    two = pair.node(2, pair.url(1), further(1, 3)).start()
-    alone = 'insecure = true\nid = 9\ncontents = ["limits"]'
-    three = pair.node(3, f"{pair.url(1)}, {pair.url(2)}", alone).start()
+    one = pair.node(1, pair.url(2), second_cluster(2, 3)).start()
+    two = pair.node(2, pair.url(1), second_cluster(1, 3)).start()
+    limits_only = 'insecure = true\nid = 9\ncontents = ["limits"]'
+    three = pair.node(3, f"{pair.url(1)}, {pair.url(2)}", limits_only).start()
     wait_for(lambda: all_synced(one, 2) and all_synced(two, 2) and all_synced(three, 1))
     register(one, "alice")
     wait_for(lambda: has_binding(two, "alice"))
@@ -324,8 +324,8 @@ def all_synced(server: Server, clusters: int) -> bool:
 
 
 def list_clusters(server: Server) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = server.ctl("clusterer_list_cap")["Clusters"]
-    return found
+    clusters: list[dict[str, Any]] = server.ctl("clusterer_list_cap")["Clusters"]
+    return clusters
 
 
 def test_nodes_with_different_secrets_reject_each_other(make_server):
@@ -333,9 +333,9 @@ def test_nodes_with_different_secrets_reject_each_other(make_server):
     one = pair.node(1, pair.url(2)).start()
     pair.secret = "fedcba9876543210"
     other = pair.node(2, pair.url(1)).start()
-    words = "its [node] secret differs from ours"
+    error = "its [node] secret differs from ours"
     for server in (one, other):
-        wait_for(lambda server=server: words in status(server)["why"])
+        wait_for(lambda server=server: error in status(server)["why"])
         assert not status(server)["synced"]
         wait_for(lambda server=server: "node rejected" in server.log)
         wait_for(lambda server=server: statistic(server, "hellos_refused") > 0)
@@ -348,8 +348,8 @@ def test_nodes_with_different_secrets_reject_each_other(make_server):
 def gauges(server: Server) -> tuple[int, int]:
     """Return the numbers of registered users and of contacts."""
     names = ["usrloc:registered_users", "usrloc:location-contacts"]
-    found = server.ctl("get_statistics", names)
-    return int(found[names[0]]), int(found[names[1]])
+    statistics = server.ctl("get_statistics", names)
+    return int(statistics[names[0]]), int(statistics[names[1]])
 
 
 def test_unregistration_at_any_node_is_replicated(two):

@@ -15,28 +15,28 @@ COMMAND = (sys.executable, "-m", "workers", "ctl")
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(SOURCES)}
 
 
-def at_terminal(*words: str, directory: Path) -> str:
+def at_terminal(*arguments: str, directory: Path) -> str:
     """Run `sipherd ctl` on a pseudo-terminal and return its output."""
-    ours, theirs = pty.openpty()
-    with open(ours, "rb", buffering=0) as screen:
+    master, slave = pty.openpty()
+    with open(master, "rb", buffering=0) as screen:
         subprocess.run(
-            [*COMMAND, *words], stdout=theirs, stderr=theirs, cwd=directory, env=ENVIRONMENT
+            [*COMMAND, *arguments], stdout=slave, stderr=slave, cwd=directory, env=ENVIRONMENT
         )
-        os.close(theirs)
-        said = b""
+        os.close(slave)
+        output = b""
         try:
             while piece := screen.read(65_536):
-                said += piece
+                output += piece
         except OSError:  # Linux reports a closed pty this way
             pass
-    return said.decode().replace("\r\n", "\n")
+    return output.decode().replace("\r\n", "\n")
 
 
 def test_output_is_table_on_terminal_and_json_in_pipe(server):
-    words = ["-c", str(server.config_path), "ps"]
-    piped = subprocess.run([*COMMAND, *words], capture_output=True, check=True, env=ENVIRONMENT)
+    arguments = ["-c", str(server.config_path), "ps"]
+    piped = subprocess.run([*COMMAND, *arguments], capture_output=True, check=True, env=ENVIRONMENT)
     rows = json.loads(piped.stdout)["Processes"]
-    first, *others = at_terminal(*words, directory=server.directory).splitlines()
+    first, *others = at_terminal(*arguments, directory=server.directory).splitlines()
     assert first.split()[:3] == ["ID", "PID", "Type"]
     assert [line.split()[1] for line in others] == [str(row["PID"]) for row in rows]
     server.ctl("ul_add", "location", "alice@x.example", f"sip:{'a' * 99}@192.0.2.1", 0)
@@ -44,7 +44,7 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
         ("ul_dump", "alice@x.example  192.0.2.1  permanent  sipherd ctl"),
         ("phone_list", "    alice@x.example  there  "),
     ):
-        *_, alice = at_terminal(*words[:2], method, directory=server.directory).splitlines()
+        *_, alice = at_terminal(*arguments[:2], method, directory=server.directory).splitlines()
         assert (alice[: len(row)], len(alice) <= 80) == (row, True)
     refused = at_terminal(
         "-c",
@@ -60,8 +60,8 @@ def test_output_is_table_on_terminal_and_json_in_pipe(server):
 def test_broken_pipe_prints_no_error(server):
     reader, writer = os.pipe()
     os.close(reader)
-    words = [*COMMAND, "-c", str(server.config_path), "ps"]
-    result = subprocess.run(words, stdout=writer, stderr=subprocess.PIPE, env=ENVIRONMENT)
+    arguments = [*COMMAND, "-c", str(server.config_path), "ps"]
+    result = subprocess.run(arguments, stdout=writer, stderr=subprocess.PIPE, env=ENVIRONMENT)
     os.close(writer)
     assert result.stderr == b""
 

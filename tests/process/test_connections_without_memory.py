@@ -120,13 +120,13 @@ class Echo:
         with client:
             self.faults.inject("malloc", number)
             self.faults.set_target_pids((process.pid, process.pid))
-            came = self.echo_line(client, connect=not connected)
+            echoed = self.echo_line(client, connect=not connected)
             self.faults.stop()
-        assert came in {b"", LINE}
+        assert echoed in {b"", LINE}
         # the connection closed, so a reason must be logged
-        if not self.new_log_output() and not came:
+        if not self.new_log_output() and not echoed:
             wait_for(lambda: self.new_log_output() or process.poll() is not None)
-        return bool(came)
+        return bool(echoed)
 
 
 @pytest.fixture(scope="module")
@@ -146,5 +146,5 @@ def echo(shared_echo: Echo) -> Iterator[Echo]:
 
 @pytest.mark.parametrize("connected", [False, True])
 def test_malloc_failure_never_drops_connection_silently(echo, connected):
-    came = [echo.fault(number, connected) for number in range(1, MAX_MALLOC_NUMBER)]
-    assert not all(came)
+    echoed = [echo.fault(number, connected) for number in range(1, MAX_MALLOC_NUMBER)]
+    assert not all(echoed)

@@ -53,11 +53,11 @@ class Gateway(Phone):
 
     def final_responses(self, count: int) -> dict[str, Packet]:
         """Wait for final responses to `count` INVITEs and return them by Call-ID."""
-        found: dict[str, Packet] = {}
-        while len(found) < count:
+        responses: dict[str, Packet] = {}
+        while len(responses) < count:
             packet = self.caller.receive_final_response("INVITE")
-            found[packet.get("call-id")] = packet
-        return found
+            responses[packet.get("call-id")] = packet
+        return responses
 
     def collect(self, method: str, count: int) -> None:
         """Receive until requests of this method have arrived for `count` calls."""
@@ -80,8 +80,8 @@ class Gateway(Phone):
 
 @pytest.fixture
 def gateway() -> Iterator[Gateway]:
-    with Gateway() as made, made.caller:
-        yield made
+    with Gateway() as fake, fake.caller:
+        yield fake
 
 
 def statistics(server: Server) -> dict[str, int]:

@@ -45,10 +45,15 @@ def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
     binary = tmp_path / "sipherd"
     binary.write_text(f'#!/bin/sh\nexec {sys.executable} -m workers "$@"\n')
     binary.chmod(0o755)
-    known = {"binary": binary, "config": server.config_path, "user": "root", "log": server.log_path}
+    parameters = {
+        "binary": binary,
+        "config": server.config_path,
+        "user": "root",
+        "log": server.log_path,
+    }
     environment = {
         **os.environ,
-        **{f"OCF_RESKEY_{name}": str(value) for name, value in known.items()},
+        **{f"OCF_RESKEY_{name}": str(value) for name, value in parameters.items()},
         "OCF_ROOT": "/usr/lib/ocf",
         "OCF_RESOURCE_INSTANCE": "sipherd",
         "HA_RSCTMP": str(tmp_path),

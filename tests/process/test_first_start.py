@@ -54,9 +54,9 @@ def clone(tmp_path: Path) -> Path:
 
 def put(directory: Path, modules: list[Path]) -> None:
     for path in modules:
-        place = directory / path.relative_to(SOURCES)
-        if not place.exists():
-            place.symlink_to(path)
+        destination = directory / path.relative_to(SOURCES)
+        if not destination.exists():
+            destination.symlink_to(path)
 
 
 def start(server: Server, clone: Path, **environment: str) -> None:
@@ -107,8 +107,8 @@ def test_uncompiled_server_refuses_to_start_by_default(make_server, clone):
     put(clone, compiled()[:-1])
     (clone / "loadtests").symlink_to(SOURCES / "loadtests")
     starter = ForkServerClient({"PYTHONPATH": str(clone), "PYTHONSAFEPATH": "1"})
-    words = ["-m", "workers", "run", "-c", str(server.config_path)]
-    server.process = starter.start(words, server.log_path)
+    arguments = ["-m", "workers", "run", "-c", str(server.config_path)]
+    server.process = starter.start(arguments, server.log_path)
     assert server.wait(WAIT_TIMEOUT_S) == 1
     assert "the compiled modules are missing" in server.log
     starter.close()
@@ -145,13 +145,13 @@ MODES = ("single-instance-no-db", "single-instance-sql-write-back")
 
 def first_status_line(server: Server) -> bytes:
     """Send requests from before startup and return the first status line received."""
-    asked = options("x", "first", 5060).replace(b"sip:x@127.0.0.1", b"sip:x@example.net")
+    request = options("x", "first", 5060).replace(b"sip:x@127.0.0.1", b"sip:x@example.net")
     with server.client() as client:
         client.settimeout(0.01)
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
             try:
-                client.send(asked)
+                client.send(request)
                 return client.recv(4_096).split(b"\r\n")[0]
             except (ConnectionRefusedError, TimeoutError):
                 continue
@@ -170,8 +170,8 @@ def test_first_request_uses_domain_and_address_tables(make_server, mode):
 
 
 def test_unreachable_database_does_not_delay_startup(make_server):
-    away = DATABASE.replace("sqlite:///users.db", "mysql://x:y@127.0.0.1:1/x")
-    server = make_server(SETTINGS + away.replace("MODE", MODES[0]), "sip", POLICY)
+    unreachable = DATABASE.replace("sqlite:///users.db", "mysql://x:y@127.0.0.1:1/x")
+    server = make_server(SETTINGS + unreachable.replace("MODE", MODES[0]), "sip", POLICY)
     server.launch()
     assert first_status_line(server) == b"SIP/2.0 200 False -1"
     assert "serving before the database is fully loaded" not in server.log

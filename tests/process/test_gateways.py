@@ -49,10 +49,10 @@ def carriers() -> Iterator[Callable[[str], Party]]:
     """A factory of carriers that give one fixed response to all requests, or none."""
     with ExitStack() as stack:
 
-        def make(says: str = "200 OK") -> Party:
+        def make(status: str = "200 OK") -> Party:
             switch = SharedUdpTransport()
             stack.callback(switch.close)
-            return Party("", switch, response_status=says)
+            return Party("", switch, response_status=status)
 
         yield make
 
@@ -67,21 +67,21 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
     packet = call(server)
     assert (packet.start_line, packet.target) == ("SIP/2.0 200 OK", f"sip:{good.address}")
 
-    def known() -> dict[str, dict[str, object]]:
+    def gateways() -> dict[str, dict[str, object]]:
         return {each["name"]: each for each in server.ctl("gateway_list")["Gateways"]}
 
-    wait_for(lambda: not known()["silent"]["up"] and not known()["busy"]["up"])
+    wait_for(lambda: not gateways()["silent"]["up"] and not gateways()["busy"]["up"])
     assert call(server).status == 200
     assert len(silent.received_requests("INVITE")) == 1
-    assert known()["good"]["calls"] == 2
+    assert gateways()["good"]["calls"] == 2
     silent.response_status = "200 OK"
-    wait_for(lambda: known()["silent"]["up"])
+    wait_for(lambda: gateways()["silent"]["up"])
 
     assert server.ctl("dr_gw_status", gw_id="silent", status="0") == "OK"
     server.stop()
     server.start()
-    assert known()["silent"]["enabled"] is False
-    assert known()["good"]["calls"] == 2
+    assert gateways()["silent"]["enabled"] is False
+    assert gateways()["good"]["calls"] == 2
 
 
 ROUTED = """
@@ -165,8 +165,8 @@ def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
     )
 
     def loads() -> list[tuple[str, int, int]]:
-        shown = server.ctl("lb_list")["Destinations"][0]["Resources"]
-        return [(each["name"], each["load"], each["max"]) for each in shown]
+        resources = server.ctl("lb_list")["Destinations"][0]["Resources"]
+        return [(each["name"], each["load"], each["max"]) for each in resources]
 
     assert loads() == [("pstn", 0, 1), ("conf", 2, 2)]
     assert server.ctl("lb_resize", destination_id="1", res_name="conf", new_capacity=3) == "OK"

@@ -24,7 +24,7 @@ def test_no_new_register_while_previous_one_is_pending():
         server.bind(("127.0.0.1", 0))
         server.settimeout(0.05)
         to = f"127.0.0.1:{server.getsockname()[1]}"
-        words = [
+        argv = [
             compile_load_generator(),
             "refresh",
             "-t",
@@ -34,9 +34,9 @@ def test_no_new_register_while_previous_one_is_pending():
             "-D",
             "example.com",
         ]
-        words += ["-f", str(free_port(2)), "-u", str(USERS), "-r", "200", "-d", "0.5"]
+        argv += ["-f", str(free_port(2)), "-u", str(USERS), "-r", "200", "-d", "0.5"]
         unanswered: dict[bytes, bytes] = {}
-        with subprocess.Popen(words, stdout=subprocess.PIPE) as generator:
+        with subprocess.Popen(argv, stdout=subprocess.PIPE) as generator:
             while generator.poll() is None:
                 try:
                     data, source = server.recvfrom(4096)
@@ -47,12 +47,12 @@ def test_no_new_register_while_previous_one_is_pending():
                 if unanswered.setdefault(phone, number) != number:
                     overtaken.append(data)
                 copies[phone, number] += 1
-                is_first = sum(of == phone for of, _ in copies) == 1
+                is_first = sum(key == phone for key, _ in copies) == 1
                 if is_first or copies[phone, number] == 2:
                     del unanswered[phone]
                     answer = b"SIP/2.0 200 OK\r\n" + b"".join(lines.values()) + b"\r\n"
                     server.sendto(answer, source)
-            found = json.loads(generator.communicate()[0])
+            report = json.loads(generator.communicate()[0])
     assert not overtaken
-    assert found["resent"] == found["done"] == USERS
-    assert found["skipped"] > 0
+    assert report["resent"] == report["done"] == USERS
+    assert report["skipped"] > 0

@@ -53,7 +53,9 @@ def one_by_reload(server: Server) -> None:
     server.signal(signal.SIGHUP)
 
 
-@pytest.mark.parametrize(("change", "count"), [(add_worker, 4), (remove_worker, 2), (one_by_reload, 1)])
+@pytest.mark.parametrize(
+    ("change", "count"), [(add_worker, 4), (remove_worker, 2), (one_by_reload, 1)]
+)
 def test_ringing_calls_are_completed_by_old_workers(exchange, change, count):
     exchange.ring()
     change(exchange.server)
@@ -75,7 +77,9 @@ def test_requests_during_handover_need_no_retransmission(
     server = exchange.server
     exchange.ring(4)
     with OptionsPhone(server) as phone:
-        for number, change in enumerate((add_worker, remove_worker, remove_worker, add_worker, add_worker, remove_worker)):
+        for number, change in enumerate(
+            (add_worker, remove_worker, remove_worker, add_worker, add_worker, remove_worker)
+        ):
             change(server)
             rounds = 0
             while f"workers serving generation={number + 2} " not in server.log:
@@ -128,9 +132,9 @@ def test_reload_moves_to_new_listen_address(exchange):
 
 def test_reload_is_rejected_if_address_is_in_use(exchange):
     server = exchange.server
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
-        taken.bind(("127.0.0.1", 0))
-        port = taken.getsockname()[1]
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as occupying_socket:
+        occupying_socket.bind(("127.0.0.1", 0))
+        port = occupying_socket.getsockname()[1]
         edit(server, f':{server.port}"', f':{server.port}", "127.0.0.1:{port}"')
         server.signal(signal.SIGHUP)
         wait_for(lambda: "is already in use by another program" in server.log)
@@ -153,18 +157,18 @@ def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
     assert "stopped clean=True" in server.log
 
 
-def wait_for_worker_command(server: Server, *orders: WorkerCommand) -> None:
+def wait_for_worker_command(server: Server, *commands: WorkerCommand) -> None:
     """Wait until every worker has seen one of these commands, at its next heartbeat."""
-    places = WorkerTable(Arena.open_shared(str(server.runtime_dir / "workers.table")))
+    worker_table = WorkerTable(Arena.open_shared(str(server.runtime_dir / "workers.table")))
 
-    def is_told(place: int) -> bool:
+    def has_command(index: int) -> bool:
         return (
-            places.get_command(place) in orders
-            and places.acknowledged_version(place) == places.version
+            worker_table.get_command(index) in commands
+            and worker_table.acknowledged_version(index) == worker_table.version
         )
 
-    wait_for(lambda: all(map(is_told, places.active_slots())))
-    places.arena.close()
+    wait_for(lambda: all(map(has_command, worker_table.active_slots())))
+    worker_table.arena.close()
 
 
 def test_calls_of_killed_old_worker_continue_statelessly(

@@ -41,11 +41,11 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
     wait_for_health(server, HealthStatus.SERVING, "serving")
     with frozen(*everybody):
         wait_for_health(server, HealthStatus.NOT_SERVING, "no heartbeat from any process")
-        began = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(ServerNotResponding, match="the server is frozen") as refused:
             send_command(server.runtime_dir, "ps", {})
         assert refused.value.exit_status is ExitStatus.SERVER_UNRESPONSIVE
-        assert time.monotonic() - began < WAIT_TIMEOUT_S
+        assert time.monotonic() - started_at < WAIT_TIMEOUT_S
     wait_for_health(server, HealthStatus.SERVING, "serving")
     monkeypatch.setattr(health, "SUPERVISOR_HUNG_AFTER_MS", 2_000)
     with frozen(server.pid):
@@ -81,12 +81,12 @@ def test_http_health_endpoint_returns_200_or_503(make_server):
     server = make_server(SETTINGS + f'[metrics]\nlisten = "127.0.0.1:{port}"\n', "sip").start()
     wait_for(lambda: "metrics endpoint listening" in server.log)
 
-    def answer() -> bytes:
+    def get_health() -> bytes:
         with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as client:
             client.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
             return b"".join(iter(lambda: client.recv(4_096), b""))
 
-    assert answer().startswith(b"HTTP/1.1 200 OK\r\n")
+    assert get_health().startswith(b"HTTP/1.1 200 OK\r\n")
     with frozen(*server.workers()):
-        wait_for(lambda: answer().startswith(b"HTTP/1.1 503 Service Unavailable\r\n"))
-        assert answer().endswith(b" s\n")
+        wait_for(lambda: get_health().startswith(b"HTTP/1.1 503 Service Unavailable\r\n"))
+        assert get_health().endswith(b" s\n")

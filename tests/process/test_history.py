@@ -14,10 +14,10 @@ from tests.support.servers.process_harness import Server, wait_for
 ROLES = ("timekeeper", "control", "udp worker 1")
 
 
-def history_of(server: Server, about: str) -> list[str]:
+def history_of(server: Server, subject: str) -> list[str]:
     """Return the history texts for a name, or [] while the control process is restarting."""
     with suppress(SipherdError):
-        return [each["event"] for each in server.ctl("history", about)["events"]]
+        return [each["event"] for each in server.ctl("history", subject)["events"]]
     return []
 
 

@@ -164,8 +164,8 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
 def is_synced_with_all_nodes(server: Server) -> bool:
     """Return True if the node is fully synced with all nodes of both sites."""
     clusters = server.ctl("cluster_status")["Clusters"]
-    said = [[*cluster["nodes"].values()] for cluster in clusters if cluster["cluster_id"] == 3]
-    return said == [[UP_TO_DATE_TEXT] * 3]
+    states = [[*cluster["nodes"].values()] for cluster in clusters if cluster["cluster_id"] == 3]
+    return states == [[UP_TO_DATE_TEXT] * 3]
 
 
 def describe_clusters(nodes: dict[int, Server]) -> str:

@@ -49,14 +49,14 @@ class HttpControlClient:
     def http_request(self, method: str, path: str, body: Any, **headers: str) -> tuple[int, bytes]:
         client = http.client.HTTPConnection("127.0.0.1", self.port, timeout=20)
         client.request(method, path, body, JSON | headers)
-        answer = client.getresponse()
-        return answer.status, answer.read()
+        response = client.getresponse()
+        return response.status, response.read()
 
     def rpc(self, method: str, **more: Any) -> Any:
         request = {"jsonrpc": "2.0", "id": "7", "method": method} | more
-        status, answer = self.http_request("POST", "/mi", json.dumps(request))
+        status, response = self.http_request("POST", "/mi", json.dumps(request))
         assert status == 200
-        return json.loads(answer)
+        return json.loads(response)
 
 
 @pytest.fixture
@@ -65,26 +65,28 @@ def make(make_server: ServerFactory) -> Callable[[str], Server]:
 
 
 def test_opensips_style_json_rpc_requests_succeed(make):
-    asked = HttpControlClient(make)
+    client = HttpControlClient(make)
     contact = {"table_name": "location", "aor": "u@x.example", "contact": "sip:u@192.0.2.1"}
-    assert asked.rpc("ul_add", params=contact | {"expires": "60"})["result"] == "OK"
+    assert client.rpc("ul_add", params=contact | {"expires": "60"})["result"] == "OK"
     one = {"table_name": "location", "aor": "u@x.example"}
     for name in ("ul_show_contact", "usrloc:show_contact"):
-        answer = asked.rpc(name, params=one)
-        assert answer["id"] == "7"
-        assert answer["result"]["AOR"] == "u@x.example"
-    assert asked.rpc("which", params=["ul_show_contact"])["result"] == [["table_name", "aor"]]
-    assert asked.rpc("nothing", params=[])["error"]["code"] == -32_601
+        response = client.rpc(name, params=one)
+        assert response["id"] == "7"
+        assert response["result"]["AOR"] == "u@x.example"
+    assert client.rpc("which", params=["ul_show_contact"])["result"] == [["table_name", "aor"]]
+    assert client.rpc("nothing", params=[])["error"]["code"] == -32_601
 
 
 def test_unusual_http_requests_get_proper_status(make):
-    asked = HttpControlClient(make)
+    client = HttpControlClient(make)
     uptime = json.dumps({"jsonrpc": "2.0", "method": "uptime"})
-    assert asked.http_request("POST", "/mi", uptime) == (202, b"")
-    assert asked.http_request("POST", "/mi", "")[0] == 400
-    assert asked.http_request("POST", "/mi", b" " * 2_000_000)[0] == 413
-    assert asked.http_request("POST", "/mi", uptime, Expect="100-continue")[0] == 202
-    with socket.create_connection(("127.0.0.1", asked.port), 20) as script:  # without a Host header
+    assert client.http_request("POST", "/mi", uptime) == (202, b"")
+    assert client.http_request("POST", "/mi", "")[0] == 400
+    assert client.http_request("POST", "/mi", b" " * 2_000_000)[0] == 413
+    assert client.http_request("POST", "/mi", uptime, Expect="100-continue")[0] == 202
+    with socket.create_connection(
+        ("127.0.0.1", client.port), 20
+    ) as script:  # without a Host header
         head = f"POST /mi HTTP/1.1\r\nContent-Length: {len(uptime)}\r\n\r\n"
         script.sendall(head.encode())
         script.sendall(uptime.encode())
@@ -163,35 +165,35 @@ PANEL_INSERTS = (
 )
 
 
-def states(asked: HttpControlClient) -> list[str]:
+def states(client: HttpControlClient) -> list[str]:
     """Return the destination states that the dispatcher page shows."""
-    found = asked.rpc("ds_list", params={"partition": "default"})["result"]["PARTITIONS"][0]
-    return [each["state"] for each in found["SETS"][0]["Destinations"]]
+    partitions = client.rpc("ds_list", params={"partition": "default"})["result"]["PARTITIONS"][0]
+    return [each["state"] for each in partitions["SETS"][0]["Destinations"]]
 
 
 def test_opensips_cp_pages_control_gateways(make, tmp_path):
     file = f"{tmp_path}/panel.db"
     create_tables(f"sqlite:///{file}")
-    asked = HttpControlClient(make, TABLES.replace("FILE", f"sqlite:///{file}"))
+    client = HttpControlClient(make, TABLES.replace("FILE", f"sqlite:///{file}"))
     with closing(sqlite3.connect(file)) as database, database:
         for statement in PANEL_INSERTS:
             database.execute(statement)
 
     def press(command: str, **params: str) -> None:
         """Send a command as the panel does, omitting empty parameters."""
-        answer = asked.rpc(command, **({"params": params} if params else {}))
-        assert answer["result"] == "OK"
+        response = client.rpc(command, **({"params": params} if params else {}))
+        assert response["result"] == "OK"
 
     press("ds_reload", partition="default")
-    assert states(asked) == ["Active", "Inactive"], (
+    assert states(client) == ["Active", "Inactive"], (
         "the new state is visible at once, because the page reloads"
     )
     press("ds_set_state", state="I", group="default:1", address="sip:127.0.0.1:9")
-    assert states(asked) == ["Inactive", "Inactive"]
+    assert states(client) == ["Inactive", "Inactive"]
 
     press("lb_reload")
     press("lb_status", destination_id="1", new_status="0")
-    (balanced,) = asked.rpc("lb_list")["result"]["Destinations"]
+    (balanced,) = client.rpc("lb_list")["result"]["Destinations"]
     assert (balanced["id"], balanced["enabled"]) == (1, "no")
     assert [(each["name"], each["max"], each["load"]) for each in balanced["Resources"]] == [
         ("pstn", 30, 0),
@@ -200,14 +202,14 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
 
     press("dr_reload")
     press("dr_gw_status", gw_id="cheap", status="0")
-    gateways = asked.rpc("dr_gw_status")["result"]["Gateways"]
+    gateways = client.rpc("dr_gw_status")["result"]["Gateways"]
     assert {each["ID"]: each["State"] for each in gateways}["cheap"] == "Disabled MI"
     press("dr_carrier_status", carrier_id="saver", status="0")
-    assert asked.rpc("dr_carrier_status")["result"] == {
+    assert client.rpc("dr_carrier_status")["result"] == {
         "Carriers": [{"ID": "saver", "Enabled": "no"}]
     }
-    shown = asked.rpc("dr_carrier_status", params={"carrier_id": "saver"})["result"]
-    assert shown == {"Enabled": "no"}
+    status = client.rpc("dr_carrier_status", params={"carrier_id": "saver"})["result"]
+    assert status == {"Enabled": "no"}
 
 
 # -- opensips-cli ---------------------------------------------------------------------------------
@@ -360,12 +362,12 @@ EXPECTED_ERRORS = {
 }
 
 
-def missing_fields(answer: Any, path: str) -> set[str]:
+def missing_fields(response: Any, path: str) -> set[str]:
     """Return the fields at the end of a dotted path that are missing from a result."""
     *steps, last = path.split(".")
     for step in steps:
-        answer = (answer[0] if isinstance(answer, list) else answer)[step]
-    return set(last.split()) - set(answer[0] if isinstance(answer, list) else answer)
+        response = (response[0] if isinstance(response, list) else response)[step]
+    return set(last.split()) - set(response[0] if isinstance(response, list) else response)
 
 
 def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
@@ -376,55 +378,57 @@ def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
             database.execute(statement)
     text = (TABLES + ALL_FEATURES).replace("FILE", f"sqlite:///{file}").replace("BUS", str(bus))
     settings = SETTINGS.replace("[node]\n", '[node]\nsecret = "0123456789abcdef"\n')
-    asked = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY), text)
-    server, address = asked.server, ("127.0.0.1", asked.server.port)
+    client = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY), text)
+    server, address = client.server, ("127.0.0.1", client.server.port)
     with Phone("caller", address) as caller, Phone("callee", address) as callee:
         contact = f"sip:callee@{callee.address}"
         server.ctl("ul_add", "location", "callee@example.com", contact, 600)
         establish_call(caller, callee)
         (call,) = server.ctl("dlg_list")["Dialogs"]
-        given = {name: words.format(call=call["ID"]) for name, words in PARAMETERS.items()}
+        arguments = {
+            name: template.format(call=call["ID"]) for name, template in PARAMETERS.items()
+        }
         for name, params, path in PANEL_COMMANDS:
-            answer = asked.rpc(name, **({"params": params} if params else {}))
-            assert not missing_fields(answer["result"], path), answer
-        url = f"http://127.0.0.1:{asked.port}/mi"
+            response = client.rpc(name, **({"params": params} if params else {}))
+            assert not missing_fields(response["result"], path), response
+        url = f"http://127.0.0.1:{client.port}/mi"
         ran = subprocess.run(
-            [sys.executable, "-c", CLI_DRIVER, url, json.dumps(given)],
+            [sys.executable, "-c", CLI_DRIVER, url, json.dumps(arguments)],
             capture_output=True,
             check=True,
             timeout=100,
         )
-    refused = {name: said for name, said in json.loads(ran.stdout).items() if said}
+    refused = {name: output for name, output in json.loads(ran.stdout).items() if output}
     assert refused.keys() == EXPECTED_ERRORS.keys(), refused
     for name, reason in EXPECTED_ERRORS.items():
         assert reason in refused[name]
 
 
-def diagnosis(port: int, *words: str) -> str:
+def diagnosis(port: int, *arguments: str) -> str:
     """Return the first screen of `opensips-cli diagnose`, which runs until interrupted."""
     url = f"http://127.0.0.1:{port}/mi"
-    options = ("-o", "communication_type=http", "-o", f"url={url}", "-x", "diagnose", *words)
+    options = ("-o", "communication_type=http", "-o", f"url={url}", "-x", "diagnose", *arguments)
     program = Path(sys.executable).with_name("opensips-cli")
     environment = {**os.environ, "TERM": "dumb", "PYTHONUNBUFFERED": "1"}
     with subprocess.Popen(
         [program, *options], stdout=subprocess.PIPE, text=True, env=environment
     ) as tool:
         assert tool.stdout is not None
-        shown = ""
-        while "press Ctrl-c" not in shown:
+        output = ""
+        while "press Ctrl-c" not in output:
             line = tool.stdout.readline()
-            assert line, shown
-            shown += line
+            assert line, output
+            output += line
         tool.send_signal(signal.SIGINT)
-    return shown
+    return output
 
 
 def test_opensips_cli_diagnose_works(make):
-    asked = HttpControlClient(make)
-    overview = diagnosis(asked.port)
+    client = HttpControlClient(make)
+    overview = diagnosis(client.port)
     for subject in ("Worker Capacity", "Shared Memory", "Private Memory", "SIP Processing"):
         assert re.search(rf"^{subject}: +[A-Z]+", overview, re.MULTILINE), overview
-    memory = diagnosis(asked.port, "memory")
+    memory = diagnosis(client.port, "memory")
     assert re.search(r"Process +\d+: +\d+% usage, +\d+% peak usage \(timekeeper\)", memory), memory
 
 
@@ -448,11 +452,11 @@ class MetricsClient:
         """Send a raw HTTP request and return everything received until the server closes."""
         with self.connect() as client:
             client.sendall(request)
-            answer = b""
+            response = b""
             with contextlib.suppress(ConnectionError):
                 while data := client.recv(65_536):
-                    answer += data
-            return answer
+                    response += data
+            return response
 
     def get(self) -> dict[str, float]:
         head, _, body = self.send_raw(GET).partition(b"\r\n\r\n")
@@ -462,33 +466,33 @@ class MetricsClient:
 
 
 @pytest.fixture
-def scraped(make_server: ServerFactory) -> MetricsClient:
+def metrics(make_server: ServerFactory) -> MetricsClient:
     metrics_client = MetricsClient(lambda text: make_server(SETTINGS + text))
     metrics_client.server.start()
     wait_for(lambda: "metrics endpoint listening" in metrics_client.server.log)
     return metrics_client
 
 
-def test_metrics_match_control_statistics(scraped):
-    server = scraped.server
+def test_metrics_match_control_statistics(metrics):
+    server = metrics.server
     server.ctl("ul_add", "location", "u@x.example", "sip:u@192.0.2.1", 3_600)
-    found = scraped.get()
-    assert found["sipherd_usrloc_registered_users"] == 1
-    assert found["sipherd_location_capacity"] == 1_000
-    assert found['sipherd_process_starts{process="udp worker 1"}'] == 1
+    values = metrics.get()
+    assert values["sipherd_usrloc_registered_users"] == 1
+    assert values["sipherd_location_capacity"] == 1_000
+    assert values['sipherd_process_starts{process="udp worker 1"}'] == 1
     statistics: dict[str, Any] = server.ctl("get_statistics", "all")
-    assert len(found) > len(statistics)
-    assert scraped.send_raw(b"GET / HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 404 ")
-    assert scraped.send_raw(b"\r\n\r\n").startswith(b"HTTP/1.1 400 ")
+    assert len(values) > len(statistics)
+    assert metrics.send_raw(b"GET / HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 404 ")
+    assert metrics.send_raw(b"\r\n\r\n").startswith(b"HTTP/1.1 400 ")
 
 
-def test_restarted_control_process_is_counted_and_serves_metrics(scraped):
-    server = scraped.server
+def test_restarted_control_process_is_counted_and_serves_metrics(metrics):
+    server = metrics.server
     os.kill(server.children()["control"], signal.SIGKILL)
     wait_for(lambda: server.log.count("metrics endpoint listening") == 2)
-    found = scraped.get()
-    assert found["sipherd_restarts_total"] == 1
-    assert found['sipherd_process_starts{process="control"}'] == 2
+    values = metrics.get()
+    assert values["sipherd_restarts_total"] == 1
+    assert values['sipherd_process_starts{process="control"}'] == 2
 
 
 @pytest.mark.compiled
@@ -497,34 +501,34 @@ def test_metrics_show_cluster_peer_state(make_server):
     one = MetricsClient(lambda text: pair.node(1, pair.url(2), f"insecure = true\n{text}"))
     _, other = start_both(one.server, pair.node(2, pair.url(1)))
     wait_for(lambda: one.get()['sipherd_peer_up{cluster="1",node="2"}'] == 1)
-    found = one.get()
-    assert found['sipherd_cluster_synced{cluster="1"}'] == 1
-    assert found['sipherd_peer_lag_seconds{cluster="1",node="2"}'] >= 0
-    assert found["sipherd_clusterer_clusterer_nodes_up"] == 1
+    values = one.get()
+    assert values['sipherd_cluster_synced{cluster="1"}'] == 1
+    assert values['sipherd_peer_lag_seconds{cluster="1",node="2"}'] >= 0
+    assert values["sipherd_clusterer_clusterer_nodes_up"] == 1
     assert other.stop() == 0
     wait_for(lambda: one.get()['sipherd_peer_up{cluster="1",node="2"}'] == 0)
 
 
-def test_idle_clients_do_not_block_metrics(scraped):
-    silent = [scraped.connect() for _ in range(60)]
+def test_idle_clients_do_not_block_metrics(metrics):
+    silent = [metrics.connect() for _ in range(60)]
     for client in silent[::2]:
         with contextlib.suppress(ConnectionError):
             client.send(b"GET /metr")
-    assert scraped.get()
-    assert scraped.server.ctl("uptime")
+    assert metrics.get()
+    assert metrics.server.ctl("uptime")
     for client in silent:
         client.close()
 
 
-def test_clients_that_never_read_do_not_block_metrics(scraped):
+def test_clients_that_never_read_do_not_block_metrics(metrics):
     deaf = [socket.socket() for _ in range(30)]
     for client in deaf:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
         client.settimeout(WAIT_TIMEOUT_S)
-        client.connect(("127.0.0.1", scraped.port))
+        client.connect(("127.0.0.1", metrics.port))
         client.sendall(GET)
-    assert scraped.get()
-    assert scraped.server.ctl("uptime")
+    assert metrics.get()
+    assert metrics.server.ctl("uptime")
     for client in deaf:
         client.close()
 
@@ -533,30 +537,30 @@ FORM_HEADERS = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 def test_button_post_redirects_to_updated_page(make):
-    asked = HttpControlClient(
+    client = HttpControlClient(
         make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n"
     )
-    origin = {"Origin": f"http://127.0.0.1:{asked.port}"}
-    assert b"Disable" in asked.http_request("GET", "/", "")[1]
-    assert asked.http_request("POST", "/", "gateway=n&to=0", **origin, **FORM_HEADERS)[0] == 303
-    assert b"Enable" in asked.http_request("GET", "/", "")[1]
+    origin = {"Origin": f"http://127.0.0.1:{client.port}"}
+    assert b"Disable" in client.http_request("GET", "/", "")[1]
+    assert client.http_request("POST", "/", "gateway=n&to=0", **origin, **FORM_HEADERS)[0] == 303
+    assert b"Enable" in client.http_request("GET", "/", "")[1]
 
 
 def test_status_page_shows_ladder_diagram_of_traced_call(make_server):
     settings = SETTINGS + '[dialog]\nenabled = true\nprofiles = ["caller"]\n'
-    asked = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY))
-    server, address = asked.server, ("127.0.0.1", asked.server.port)
+    client = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY))
+    server, address = client.server, ("127.0.0.1", client.server.port)
     assert server.ctl("trace_start", "night", "page", "caller=caller") == "OK"
     with Phone("caller", address) as caller, Phone("callee", address) as callee:
         contact = f"sip:callee@{callee.address}"
         server.ctl("ul_add", "location", "callee@example.com", contact, 600)
         establish_call(caller, callee)
         (call,) = server.ctl("dlg_list")["Dialogs"]
-        way = "/?" + urlencode({"q": call["callid"]})
+        path = "/?" + urlencode({"q": call["callid"]})
 
         def ladder() -> bool:
-            page = asked.http_request("GET", way, None)[1].decode()
+            page = client.http_request("GET", path, None)[1].decode()
             return all(f"<summary>{each}<" in page for each in ("INVITE →", "← 200 OK", "ACK →"))
 
         wait_for(ladder)
-        assert caller.address in asked.http_request("GET", way, None)[1].decode()
+        assert caller.address in client.http_request("GET", path, None)[1].decode()

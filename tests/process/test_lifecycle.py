@@ -62,9 +62,9 @@ def test_sigquit_stops_immediately(make_server):
 def test_workers_are_killed_after_grace_period(make_server):
     settings = SHORT_TIMEOUT_SETTINGS.replace("drain_seconds = 5", "drain_seconds = 0")
     server = make_server(settings, "deaf").start()
-    asked = time.monotonic()
+    requested_at = time.monotonic()
     assert server.stop() == 0
-    assert time.monotonic() - asked >= 1.0
+    assert time.monotonic() - requested_at >= 1.0
 
 
 def test_second_sigterm_skips_grace_period(make_server):
@@ -172,12 +172,12 @@ def test_restart_after_sigkill_keeps_registrations(server):
 
 def test_secret_is_generated_only_once(server):
     secret = server.runtime_dir / "secret"
-    kept = secret.read_bytes()
-    assert len(kept) == 32
+    first_secret = secret.read_bytes()
+    assert len(first_secret) == 32
     assert secret.stat().st_mode & 0o777 == 0o600
     server.stop()
     server.start()
-    assert secret.read_bytes() == kept
+    assert secret.read_bytes() == first_secret
 
 
 def test_stop_leaves_only_expected_runtime_files(server):
@@ -237,8 +237,8 @@ def test_process_titles_match_ps_rows(server):
 
 def test_killed_worker_is_replaced_every_time(server):
     before = server.workers()
-    for turn in range(20):
-        victim = server.workers()[turn % 3]
+    for iteration in range(20):
+        victim = server.workers()[iteration % 3]
         with server.client_of(victim) as client:
             os.kill(victim, signal.SIGKILL)
             assert ask_pid(client) != victim  # kill_storm.py measures how soon
@@ -262,9 +262,9 @@ def test_replacement_reads_queue_of_killed_worker(server):
         for _ in range(20):
             client.send(b"pid")
         os.kill(victim, signal.SIGKILL)
-        answers = {client.recv(100) for _ in range(20)}
-    assert len(answers) == 1
-    assert answers != {str(victim).encode()}
+        responses = {client.recv(100) for _ in range(20)}
+    assert len(responses) == 1
+    assert responses != {str(victim).encode()}
 
 
 def test_every_kind_of_process_is_replaced(server):
@@ -357,10 +357,10 @@ def test_replacement_worker_inherits_no_extra_descriptors(server):
 def test_server_survives_signal_storm(server):
     # No SIGUSR2, because these stub workers never report readiness for an upgrade.
     storm = [signal.SIGHUP, signal.SIGUSR1, signal.SIGTTIN, signal.SIGTTOU]
-    for turn in range(60):
+    for iteration in range(60):
         for number in [*storm, signal.SIGCHLD]:
             server.signal(number)
-        victim = server.workers()[turn % 3]
+        victim = server.workers()[iteration % 3]
         os.kill(victim, signal.SIGKILL)
         for number in storm:
             server.signal(number)
@@ -395,11 +395,11 @@ def exit_code(pid: int) -> int:
 
 def test_child_exits_if_its_pid_is_lost(monkeypatch):
     """The fork succeeds, but allocating the returned PID raises MemoryError."""
-    system, fork, made = RealSystemCalls(SupervisorPoller()), os.fork, []
+    system, fork, pids = RealSystemCalls(SupervisorPoller()), os.fork, []
 
     def lossy() -> int:
         if pid := fork():
-            made.append(pid)
+            pids.append(pid)
             raise MemoryError
         return 0
 
@@ -408,8 +408,8 @@ def test_child_exits_if_its_pid_is_lost(monkeypatch):
     with pytest.raises(MemoryError):
         system.fork(lambda: 77)
     monkeypatch.setattr(os, "fork", fork)
-    made.append(system.fork(lambda: 66))
-    assert [exit_code(pid) for pid in made] == [1, 66]
+    pids.append(system.fork(lambda: 66))
+    assert [exit_code(pid) for pid in pids] == [1, 66]
     assert len(os.listdir("/proc/self/fd")) == before
 
 
@@ -423,7 +423,7 @@ def test_child_that_fails_early_exits(monkeypatch):
         raise ZeroDivisionError
 
     system = RealSystemCalls(SupervisorPoller())
-    made = [system.fork(fails)]
+    pids = [system.fork(fails)]
     monkeypatch.setattr(os, "read", no_memory)
-    made.append(system.fork(lambda: 66))
-    assert [exit_code(pid) for pid in made] == [1, 1]
+    pids.append(system.fork(lambda: 66))
+    assert [exit_code(pid) for pid in pids] == [1, 1]

@@ -101,11 +101,11 @@ def test_policy_http_requests_return_results_and_failures(make_server, web):
         pid = server.children()["lookups"]
         os.kill(pid, signal.SIGKILL)
         wait_for(lambda: server.children().get("lookups", pid) != pid)
-        answers = [send_request(client, "alice", f"after{n}") for n in range(3)]
-        assert answers[-1] == "200 Alice"
-    found = server.ctl("get_statistics", "lookups", "lookup_failures")
-    assert found["sipherd:lookups"] == 11
-    assert found["sipherd:lookup_failures"] >= 4
+        results = [send_request(client, "alice", f"after{n}") for n in range(3)]
+        assert results[-1] == "200 Alice"
+    statistics = server.ctl("get_statistics", "lookups", "lookup_failures")
+    assert statistics["sipherd:lookups"] == 11
+    assert statistics["sipherd:lookup_failures"] >= 4
     assert server.stop() == 0
 
 

@@ -52,8 +52,8 @@ def test_looping_policy_hangs_only_one_worker(make_server: ServerFactory) -> Non
         server.signal(signal.SIGCONT)
         wait_for(lambda: "process hangs" in server.log)
         wait_for(lambda: set(server.workers()) != set(before))
-        (gone,) = set(before) - set(server.workers())
-        wait_for(lambda: not is_alive(gone))
+        (replaced,) = set(before) - set(server.workers())
+        wait_for(lambda: not is_alive(replaced))
         for number in range(40, 80):
             phones[number % 8].send_options("known", str(number))
             assert phones[number % 8].is_answered(str(number), WAIT_TIMEOUT_S), number

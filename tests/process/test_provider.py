@@ -64,9 +64,9 @@ def call(machine: Machine, number: str) -> int:
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[list[Machine]]:
     port = free_port(4)
-    made = [Machine(tmp_path / host, host, port) for host in ("127.0.1.10", "127.0.1.11")]
-    yield made
-    for machine in made:
+    servers = [Machine(tmp_path / host, host, port) for host in ("127.0.1.10", "127.0.1.11")]
+    yield servers
+    for machine in servers:
         if (machine.directory / "log").exists():
             machine.run("sipherd stop")
 
@@ -80,7 +80,7 @@ def test_following_provider_guide_yields_working_calls(
     voicemail, handset = peer(VOICEMAIL, port), peer("127.0.0.1")
     user = "+4930555100"
 
-    def ask(machine: Machine, method: str, number: str = "", password: str = "secret-1") -> int:
+    def send(machine: Machine, method: str, number: str = "", password: str = "secret-1") -> int:
         """Send a request with this password and return the final status."""
         with Phone(user, (machine.address, machine.port)) as phone:
             phone.contact = f"<sip:{user}@{handset.address}>"
@@ -89,14 +89,14 @@ def test_following_provider_guide_yields_working_calls(
     first.run_sections("Install", "Configure", "Start")
     north.expect("REGISTER")
 
-    assert ask(first, "REGISTER") == 200
-    assert ask(first, "REGISTER", password="wrong") == 401
-    assert ask(first, "INVITE", "+4940123456") == 200
-    assert ask(first, "INVITE", "+49171123456") == 200
+    assert send(first, "REGISTER") == 200
+    assert send(first, "REGISTER", password="wrong") == 401
+    assert send(first, "INVITE", "+4940123456") == 200
+    assert send(first, "INVITE", "+49171123456") == 200
     assert (numbers(north), numbers(south)) == (["+4940123456"], ["+49171123456"])
-    assert ask(first, "INVITE", "+4940999999") == 486, "the user already has two concurrent calls"
+    assert send(first, "INVITE", "+4940999999") == 486, "the user already has two concurrent calls"
 
-    assert ask(first, "INVITE", user) == 200, "an internal call does not count towards the limit"
+    assert send(first, "INVITE", user) == 200, "an internal call does not count towards the limit"
     assert call(first, user) == 200
     assert numbers(handset) == [user] * 2
     handset.response_status = "486 Busy Here"
@@ -107,26 +107,28 @@ def test_following_provider_guide_yields_working_calls(
     with socket.create_connection((first.address, port + 1)) as plain:
         context.wrap_socket(plain, server_hostname="sip.example.com").close()
 
-    copy, make_key, look = [commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands]
+    copy, make_key, check_status = [
+        commands for _, _, commands in section_steps(SECOND_SERVER_SECTION) if commands
+    ]
     second.run(copy)
     keys = [first.run(make_key), second.run(make_key.replace("--node 1", "--node 2"))]
     (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
-    places = {"2 =": "1 =", "2.10:": "2.11:", "2.11:": "2.10:"}
-    swapped = re.sub(r"2 =|2\.1[01]:", lambda match: places[match[0]], block)
-    for machine, text, said in (
+    swaps = {"2 =": "1 =", "2.10:": "2.11:", "2.11:": "2.10:"}
+    swapped = re.sub(r"2 =|2\.1[01]:", lambda match: swaps[match[0]], block)
+    for machine, text, key in (
         (first, block, keys[1]),
         (second, swapped, keys[0]),
     ):
-        line = re.search(r"^peer_keys = .*", said, re.MULTILINE)
-        assert line, said
+        line = re.search(r"^peer_keys = .*", key, re.MULTILINE)
+        assert line, key
         with (machine.cwd / "sipherd.toml").open("a") as file:
             file.write(
                 machine.localize(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE))
             )
-        machine.run(look)
-    assert ask(first, "REGISTER") == 200
+        machine.run(check_status)
+    assert send(first, "REGISTER") == 200
     # once the user has been replicated from the first server
-    wait_for(lambda: ask(second, "REGISTER") == 200)
+    wait_for(lambda: send(second, "REGISTER") == 200)
     handset.response_status = "200 OK"
     before = len(numbers(handset))
     wait_for(lambda: call(second, user) == 200 and len(numbers(handset)) > before)

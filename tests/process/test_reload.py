@@ -48,7 +48,7 @@ def policy_server(make_server: ServerFactory) -> Server:
 
 
 @pytest.fixture(scope="module")
-def steady(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+def shared_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A server shared by all tests whose reloads must change nothing."""
     server = Server(tmp_path_factory.mktemp("steady"), SETTINGS, "sip", POLICY)
     write(server, 210)
@@ -66,27 +66,27 @@ def revisions(server: Server) -> set[int]:
 
 def reload(server: Server) -> str:
     """Send SIGHUP, wait for the outcome, and return the new log output."""
-    before, said = reload_count(server), server.log
+    before, earlier_log = reload_count(server), server.log
     server.signal(signal.SIGHUP)
     wait_for(lambda: reload_count(server) > before)
-    return server.log.removeprefix(said)
+    return server.log.removeprefix(earlier_log)
 
 
 def reload_count(server: Server) -> int:
-    found = server.ctl("get_statistics", "reloads", "reloads_refused")
-    return sum(found.values())
+    statistics = server.ctl("get_statistics", "reloads", "reloads_refused")
+    return sum(statistics.values())
 
 
 def status_of(phone: OptionsPhone, call_id: str, user: str = "any") -> int:
     """Return the final status of an OPTIONS, retransmitting in case a worker crashes."""
 
-    def answer() -> Packet | None:
+    def receive_response() -> Packet | None:
         phone.send_options(user, call_id)
         return phone.receive_matching(
-            lambda got: got.get("call-id") == call_id and got.status >= 200, 1.0
+            lambda packet: packet.get("call-id") == call_id and packet.status >= 200, 1.0
         )
 
-    return wait_for(answer).status
+    return wait_for(receive_response).status
 
 
 def test_new_policy_and_settings_apply_to_all_processes(make_server):
@@ -105,8 +105,8 @@ def test_new_policy_and_settings_apply_to_all_processes(make_server):
 
 
 def run_reload_command(server: Server) -> tuple[int, str, str]:
-    words = [sys.executable, "-m", "workers", "reload", "-c", str(server.config_path)]
-    ran = subprocess.run(words, cwd=SOURCES, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
+    argv = [sys.executable, "-m", "workers", "reload", "-c", str(server.config_path)]
+    ran = subprocess.run(argv, cwd=SOURCES, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
     return ran.returncode, ran.stdout, ran.stderr
 
 
@@ -114,11 +114,15 @@ def test_reload_command_reports_the_outcome(make_server):
     server = policy_server(make_server)
     good = server.config_path.read_text()
     server.config_path.write_text(good + "[registrar]\nmax_expires = 3600\n")
-    assert run_reload_command(server) == (0, "reloaded: edition 2, changed: registrar.max_expires\n", "")
+    assert run_reload_command(server) == (
+        0,
+        "reloaded: edition 2, changed: registrar.max_expires\n",
+        "",
+    )
     assert run_reload_command(server) == (0, "reloaded: edition 3, changed: nothing\n", "")
     server.config_path.write_text(good + "[registrar]\nmax_expires = 0\nmin = 1\n")
-    status, said, reasons = run_reload_command(server)
-    assert (status, said) == (1, "")
+    status, output, reasons = run_reload_command(server)
+    assert (status, output) == (1, "")
     first, second, last = reasons.splitlines()
     assert "[registrar] max_expires must be at least" in first
     assert "unknown setting [registrar] min" in second
@@ -129,29 +133,29 @@ def test_reload_command_reports_the_outcome(make_server):
 
 
 @pytest.mark.parametrize(
-    ("what", "said"),
+    ("case", "reason"),
     [
         ("not toml", "invalid TOML"),
         ("[node]\nid = 5\n", "[node] id cannot be changed while the server is running"),
         ("[registrar]\nmin_expires = 9999\n", "needs min_expires"),
     ],
 )
-def test_invalid_settings_are_rejected_with_reason(steady, what, said):
-    (before,), good = revisions(steady), steady.config_path.read_text()
-    steady.config_path.write_text(good.replace('[node]\nruntime_dir = "var"\n', what) + "")
-    if "[node]" in what:
-        steady.config_path.write_text(good.replace("[node]\n", what))
-    elif "[registrar]" in what:
-        steady.config_path.write_text(good + what)
-    assert said in reload(steady)
-    assert revisions(steady) == {before}
-    steady.config_path.write_text(good)
-    reload(steady)
-    wait_for(lambda: revisions(steady) == {before + 1})
+def test_invalid_settings_are_rejected_with_reason(shared_server, case, reason):
+    (before,), good = revisions(shared_server), shared_server.config_path.read_text()
+    shared_server.config_path.write_text(good.replace('[node]\nruntime_dir = "var"\n', case) + "")
+    if "[node]" in case:
+        shared_server.config_path.write_text(good.replace("[node]\n", case))
+    elif "[registrar]" in case:
+        shared_server.config_path.write_text(good + case)
+    assert reason in reload(shared_server)
+    assert revisions(shared_server) == {before}
+    shared_server.config_path.write_text(good)
+    reload(shared_server)
+    wait_for(lambda: revisions(shared_server) == {before + 1})
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "reason"),
     [
         ("def on_request(", "not valid Python"),
         ("1 / 0", "ZeroDivisionError"),
@@ -162,17 +166,17 @@ def test_invalid_settings_are_rejected_with_reason(steady, what, said):
         ("x = 1", "no `async def on_request"),
     ],
 )
-def test_invalid_policy_is_rejected_with_reason(steady, text, said):
-    before = revisions(steady)
-    write(steady, 0, text)
-    assert said in reload(steady)
-    with OptionsPhone(steady) as phone:
+def test_invalid_policy_is_rejected_with_reason(shared_server, text, reason):
+    before = revisions(shared_server)
+    write(shared_server, 0, text)
+    assert reason in reload(shared_server)
+    with OptionsPhone(shared_server) as phone:
         # A replacement worker uses the current revision, not the broken file.
-        for pid in steady.workers():
+        for pid in shared_server.workers():
             os.kill(pid, signal.SIGKILL)
         wait_for(lambda: phone.is_answered("z", 0.2) or phone.send_options("any", "z"))
         assert {status_of(phone, f"c{number}") for number in range(20)} == {210}
-    assert revisions(steady) == before
+    assert revisions(shared_server) == before
 
 
 def test_pending_request_finishes_with_old_policy(make_server):

@@ -21,10 +21,10 @@ def nice_of(pid: int) -> int:
 def test_requests_survive_killing_all_workers(make_server):
     server = make_server(SETTINGS.replace("udp = 3", "udp = 2"), "sip").start()
     with OptionsPhone(server) as phone:
-        for turn in range(30):
+        for iteration in range(30):
             for pid in wait_for(lambda: pids if len(pids := workers(server)) == 2 else None):
                 os.kill(pid, signal.SIGKILL)
-            names = [f"{turn}-{number}" for number in range(8)]
+            names = [f"{iteration}-{number}" for number in range(8)]
             for name in names:
                 phone.send_options("known", name)
             assert phone.are_answered(set(names), WAIT_TIMEOUT_S)
@@ -36,9 +36,12 @@ def workers(server: Server) -> list[int]:
 
 
 def test_started_child_returns_to_normal_priority(server):
-    usual = priority.current_nice()
-    wait_for(lambda: min(nice_of(pid) for pid in server.children().values()) == usual)
-    assert nice_of(server.pid) in {usual, max(-20, usual - priority.NICE_VALUE_DECREMENT)}
+    normal_nice = priority.current_nice()
+    wait_for(lambda: min(nice_of(pid) for pid in server.children().values()) == normal_nice)
+    assert nice_of(server.pid) in {
+        normal_nice,
+        max(-20, normal_nice - priority.NICE_VALUE_DECREMENT),
+    }
 
 
 # -- Kernel scheduling policy ---------------------------------------------------------------------

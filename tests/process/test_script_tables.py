@@ -34,10 +34,10 @@ async def on_request(request):
 
 @pytest.fixture
 def nodes(pair):
-    made = pair.node(1, pair.url(2), TABLES), pair.node(2, pair.url(1), TABLES)
-    for each in made:
+    servers = pair.node(1, pair.url(2), TABLES), pair.node(2, pair.url(1), TABLES)
+    for each in servers:
         (each.config_path.parent / "policy.py").write_text(POLICY)
-    return start_both(*made)
+    return start_both(*servers)
 
 
 def test_table_commands_replicate_to_all_nodes(nodes):
@@ -61,13 +61,13 @@ def test_table_commands_replicate_to_all_nodes(nodes):
 def test_concurrent_increments_on_two_nodes_are_not_lost(nodes):
     one, other = nodes
     calls = 300
-    with OptionsPhone(one) as here, OptionsPhone(other) as there:
+    with OptionsPhone(one) as first_phone, OptionsPhone(other) as second_phone:
         for number in range(calls):
-            here.send_options("busy", f"a{number}")
-            there.send_options("busy", f"b{number}")
+            first_phone.send_options("busy", f"a{number}")
+            second_phone.send_options("busy", f"b{number}")
             if number % 50 == 49:  # no faster than the servers read
-                assert here.is_answered(f"a{number}", 10)
-                assert there.is_answered(f"b{number}", 10)
+                assert first_phone.is_answered(f"a{number}", 10)
+                assert second_phone.is_answered(f"b{number}", 10)
     for each in nodes:
         wait_for(lambda each=each: table_value(each, "calls", "busy") == 2 * calls)
     os.kill(one.process.pid, signal.SIGKILL)

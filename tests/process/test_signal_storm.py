@@ -85,17 +85,19 @@ def is_healthy(server: Server, phone: OptionsPhone, name: str) -> bool:
 def test_server_survives_random_signals_without_losing_bindings(make_server, seed):
     chance = random.Random(seed)
     server = make_server(SHORT_TIMEOUT_SETTINGS, "sip").start()
-    promised: set[str] = set()
+    confirmed: set[str] = set()
     with OptionsPhone(server) as phone:
         for step in range(STEPS):
             send_random_signal(server, chance)
             user = f"u{step}"
-            if any(phone.try_register(user, timeout=0.2, domain=SERVER_DOMAIN) == 200 for _ in range(5)):
-                promised.add(user)
+            if any(
+                phone.try_register(user, timeout=0.2, domain=SERVER_DOMAIN) == 200 for _ in range(5)
+            ):
+                confirmed.add(user)
             assert server.poll_exit_status() is None, server.log
-        assert promised
+        assert confirmed
         wait_for(lambda: is_healthy(server, phone, f"after{time.monotonic_ns()}"), 90)
-        wait_for(lambda: promised <= registered(server), 30)
+        wait_for(lambda: confirmed <= registered(server), 30)
         for _ in range(10):
             send_random_signal(server, chance)
         server.signal(signal.SIGTERM)
@@ -104,7 +106,7 @@ def test_server_survives_random_signals_without_losing_bindings(make_server, see
     assert server.wait(ENDS_WITHIN_S) == 0
     assert not check_table_file(str(server.runtime_dir / "location.table")).errors
     server.start()
-    assert promised <= registered(server)
+    assert confirmed <= registered(server)
 
 
 def send_signals_randomly(server: Server, chance: random.Random) -> None:

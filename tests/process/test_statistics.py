@@ -47,8 +47,8 @@ def test_transaction_and_dns_counters_are_reported(make_server):
             client.send(message("gw.example.net:5060", "two", port))
 
             def counted() -> list[int]:
-                found = server.ctl("get_statistics", *STATISTICS)
-                return [found[name] for name in sorted(found)]
+                statistics = server.ctl("get_statistics", *STATISTICS)
+                return [statistics[name] for name in sorted(statistics)]
 
             # sipherd:dns_failures, sipherd:dns_queries, tm:inuse…, tm:retransmission…
             wait_for(lambda: counted() == [1, 1, 3, 1])

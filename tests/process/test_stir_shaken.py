@@ -99,7 +99,9 @@ class Node:
 
     def sign(self) -> str:
         invite = self.send_call()
-        signed = self.phone.receive_matching(lambda got: got.method == "INVITE" and not got.status)
+        signed = self.phone.receive_matching(
+            lambda packet: packet.method == "INVITE" and not packet.status
+        )
         assert signed is not None
         self.phone.respond(signed, 486, "Busy Here")
         self.finish(invite)
@@ -137,9 +139,9 @@ def test_workers_share_one_download_and_the_cdr_has_the_results(node):
     assert node.verify(missing).endswith("HTTP status 404")
     unlisted = node.their_url.replace("127.0.0.1", "localhost")
     assert node.verify(node.their_identity(unlisted)).endswith("the URL is not https")
-    found = node.server.ctl("get_statistics", "sipherd:")
+    statistics = node.server.ctl("get_statistics", "sipherd:")
     names = ("signed", "verified", "failed", "certificate_fetches", "certificate_failures")
-    assert [found[f"sipherd:stir_{name}"] for name in names] == [1, 13, 2, 3, 2]
+    assert [statistics[f"sipherd:stir_{name}"] for name in names] == [1, 13, 2, 3, 2]
 
 
 def test_reload_applies_a_new_key_and_revocation_list(node):
@@ -168,10 +170,10 @@ def test_secsipidx_and_sipherd_accept_each_other(node):
         )
 
     check = ("-check", "-expire", 60, "-cert-verify", 5, "-ca-file", "sti-ca.pem", "-p", "ours.pem")
-    ours = node.sign()
+    our_identity = node.sign()
     for party, result in ((OUR_SIGNER, "ok"), (THEIR_SIGNER, "not-ok")):
         (node.directory / "ours.pem").write_bytes(party.chain_pem)
-        checked = secsipidx(*check, "-identity", ours)
+        checked = secsipidx(*check, "-identity", our_identity)
         assert checked.stdout.split()[-1] == result, checked
 
     (node.directory / "theirs.key").write_bytes(THEIR_SIGNER.key_pem)

@@ -45,8 +45,8 @@ class Manager:
                 fds.frombytes(data)
                 self.stored_fds.setdefault(name, []).extend(fds)
 
-    def has_received(self, what: str) -> bool:
-        return any(what in each for each in self.listen())
+    def has_received(self, notification: str) -> bool:
+        return any(notification in each for each in self.listen())
 
     def close(self) -> None:
         self.socket.close()
@@ -57,11 +57,11 @@ class Manager:
 
 @pytest.fixture
 def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager]:
-    made = Manager(tmp_path)
-    monkeypatch.setenv("NOTIFY_SOCKET", made.path)
+    fake = Manager(tmp_path)
+    monkeypatch.setenv("NOTIFY_SOCKET", fake.path)
     monkeypatch.setenv("WATCHDOG_USEC", "1000000")
-    yield made
-    made.close()
+    yield fake
+    fake.close()
 
 
 def test_ready_reloading_and_stopping_are_notified(make_server, manager):

@@ -78,20 +78,20 @@ class CallParties:
             self.respond_for(0.1)
 
     def sender_ports(self, method: str) -> set[int]:
-        return {port for asked, port in self.received if asked == method}
+        return {port for received_method, port in self.received if received_method == method}
 
 
 @pytest.fixture
-def ends() -> Iterator[CallParties]:
+def parties() -> Iterator[CallParties]:
     call_parties = CallParties()
     with call_parties.caller, call_parties.callee:
         yield call_parties
 
 
 @pytest.fixture
-def two(make_server: ServerFactory, tmp_path: Path, ends: CallParties) -> tuple[Server, Server]:
+def two(make_server: ServerFactory, tmp_path: Path, parties: CallParties) -> tuple[Server, Server]:
     pair = Pair(make_server)
-    text = POLICY.replace("GATEWAY", ends.callee.address)
+    text = POLICY.replace("GATEWAY", parties.callee.address)
     (tmp_path / "policy.py").write_text(text)
     sections = SECTIONS.replace("FOLDER", str(tmp_path))
     more = "insecure = true\n" + sections
@@ -109,32 +109,32 @@ def activate(server: Server, other: Server) -> None:
 
 def cdr_dialog_ids(directory: Path) -> dict[int, list[str]]:
     """Return the dialog IDs in each node's CDR file."""
-    found = {}
+    ids_by_node = {}
     for node in (1, 2):
         file = directory / f"{node}.cdr"
         written = file.read_text().splitlines() if file.exists() else []
-        found[node] = [json.loads(line)["did"] for line in written]
-    return found
+        ids_by_node[node] = [json.loads(line)["did"] for line in written]
+    return ids_by_node
 
 
-def test_pings_byes_and_cdrs_follow_the_active_tag(two, ends, tmp_path):
+def test_pings_byes_and_cdrs_follow_the_active_tag(two, parties, tmp_path):
     one, other = two
-    ends.call(one)
-    ends.respond_for(2 * PING_S)
-    assert ends.received == [], "no node sends pings while no tag is active"
+    parties.call(one)
+    parties.respond_for(2 * PING_S)
+    assert parties.received == [], "no node sends pings while no tag is active"
     activate(one, other)
-    ends.respond_until(lambda: bool(ends.sender_ports("OPTIONS")))
-    assert ends.sender_ports("OPTIONS") == {one.port}
+    parties.respond_until(lambda: bool(parties.sender_ports("OPTIONS")))
+    assert parties.sender_ports("OPTIONS") == {one.port}
     activate(other, one)
-    ends.respond_for(0.2)  # requests that were already in flight
-    moved = len(ends.received)
-    ends.respond_until(lambda: len(cdr_dialog_ids(tmp_path)[2]) == 1)
-    askers = [port for method, port in ends.received[moved:] if method == "OPTIONS"]
+    parties.respond_for(0.2)  # requests that were already in flight
+    moved = len(parties.received)
+    parties.respond_until(lambda: len(cdr_dialog_ids(tmp_path)[2]) == 1)
+    askers = [port for method, port in parties.received[moved:] if method == "OPTIONS"]
     assert askers.count(one.port) <= 2, "only the pings that were due when it lost the tag"
     assert other.port in askers
-    assert ends.sender_ports("BYE") == {other.port}
+    assert parties.sender_ports("BYE") == {other.port}
     activate(one, other)
-    ends.respond_for(2 * PING_S)
+    parties.respond_for(2 * PING_S)
     written = cdr_dialog_ids(tmp_path)
     assert (len(written[1]), len(written[2])) == (0, 1)
 
@@ -158,20 +158,20 @@ def test_tag_follows_local_virtual_ip(make_server):
         subprocess.run(["ip", "address", "del", *address], capture_output=True, check=False)
 
 
-def test_killed_clusterer_does_not_move_the_tag(two, ends, tmp_path):
+def test_killed_clusterer_does_not_move_the_tag(two, parties, tmp_path):
     one, other = two
     activate(one, other)
     before = one.children()["clusterer"]
     os.kill(before, signal.SIGKILL)
-    ends.call(one)
+    parties.call(one)
     wait_for(lambda: one.children().get("clusterer", before) != before)
-    ends.respond_until(lambda: bool(ends.sender_ports("OPTIONS")))
-    ends.respond_for(2 * PING_S)
-    assert ends.sender_ports("OPTIONS") == {one.port}
+    parties.respond_until(lambda: bool(parties.sender_ports("OPTIONS")))
+    parties.respond_for(2 * PING_S)
+    assert parties.sender_ports("OPTIONS") == {one.port}
     wait_for(lambda: is_tag_active(one) and not is_tag_active(other))
 
 
-def test_stopping_node_hands_over_its_tag(two, ends):
+def test_stopping_node_hands_over_its_tag(two, parties):
     one, other = two
     activate(one, other)
     assert one.stop() == 0
@@ -193,26 +193,28 @@ async def on_request(request):
 """
 
 
-def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, ends, tmp_path):
-    (tmp_path / "policy.py").write_text(RING_TIMEOUT_POLICY.replace("GATEWAY", ends.callee.address))
+def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, parties, tmp_path):
+    (tmp_path / "policy.py").write_text(
+        RING_TIMEOUT_POLICY.replace("GATEWAY", parties.callee.address)
+    )
     script = f'[routing]\nscript = "{tmp_path}/policy.py"\n'
     pair = Pair(lambda text, worker: make_server(text.replace("[location]", TAG_SETTINGS), worker))
     more = "insecure = true\n" + script
     one, other = start_both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
     activate(one, other)
-    ends.caller.server = ends.callee.server = ("127.0.0.1", one.port)
-    ends.caller.send(ends.caller.invite("sip:gw@127.0.0.1"))
-    asked = ends.callee.expect(method="INVITE")
-    ends.callee.respond(asked, 180, "Ringing")
-    ends.caller.expect(180)
-    ends.callee.discard_received()  # discard timer A retransmissions on a slow machine
+    parties.caller.server = parties.callee.server = ("127.0.0.1", one.port)
+    parties.caller.send(parties.caller.invite("sip:gw@127.0.0.1"))
+    invite = parties.callee.expect(method="INVITE")
+    parties.callee.respond(invite, 180, "Ringing")
+    parties.caller.expect(180)
+    parties.callee.discard_received()  # discard timer A retransmissions on a slow machine
     wait_for(lambda: statistic(other, "records_applied"))  # the request is stored after a second
-    ends.callee.expect_nothing()
+    parties.callee.expect_nothing()
     os.kill(one.pid, signal.SIGKILL)
     other.ctl("clusterer_shtag_set_active", tag="vip/1")
-    here = ("127.0.0.1", other.port)
-    assert ends.callee.receive_raw(WAIT_TIMEOUT_S)
-    ends.callee.respond(asked, 180, "Ringing", destination=here)
-    ends.callee.expect(method="CANCEL")
-    ends.callee.respond(asked, 487, "Request Terminated", destination=here)
-    ends.caller.expect(480, skip=(100, 180))
+    other_address = ("127.0.0.1", other.port)
+    assert parties.callee.receive_raw(WAIT_TIMEOUT_S)
+    parties.callee.respond(invite, 180, "Ringing", destination=other_address)
+    parties.callee.expect(method="CANCEL")
+    parties.callee.respond(invite, 487, "Request Terminated", destination=other_address)
+    parties.caller.expect(480, skip=(100, 180))

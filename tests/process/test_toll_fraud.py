@@ -42,21 +42,21 @@ class Provider:
         """Send a message to the server."""
         self.sockets[agent].sendto(data, (self.machine.address, self.machine.port))
 
-    def until(self, found: Callable[[], Any]) -> Any:
-        """Deliver messages until `found` returns something."""
+    def until(self, condition: Callable[[], Any]) -> Any:
+        """Deliver messages until `condition` returns something."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
             ready = select.select([*self.sockets.values()], [], [], 0.02)[0]
             for agent, sock in self.sockets.items():
                 if sock in ready:
                     agent.receive(sock.recv(65_535))
-            if not ready and (result := found()):
+            if not ready and (result := condition()):
                 return result
             assert time.monotonic() < deadline
 
-    def ctl(self, words: str) -> str:
+    def ctl(self, arguments: str) -> str:
         """Return what a command prints."""
-        return self.machine.run(f"sipherd ctl {words}")
+        return self.machine.run(f"sipherd ctl {arguments}")
 
     def billed(self) -> dict[str, str]:
         """Return who pays for the ended calls that the carrier has answered, by number."""
@@ -68,7 +68,7 @@ class Provider:
 @pytest.fixture
 def provider(tmp_path: Any) -> Iterator[Provider]:
     machine = Machine(tmp_path / "server", "127.0.1.10", free_port(4))
-    made = Provider(machine)
+    site = Provider(machine)
     machine.run_sections("Install", "Configure")
     cdrs = f'[dialog]\ncdr_file = "{machine.directory}/calls.jsonl"\ndelete_delay = 0\n'
     for name, old, new in (
@@ -82,11 +82,11 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     users = (f"echo {PASSWORD} | sipherd db add-user {n}@example.com" for n in (ALICE, BOB, DAVE))
     machine.run("\n".join(["sipherd db create", *users, "systemctl start sipherd"]))
     try:
-        assert (made.alice.register(), made.bob.register()) == (200, 200)
-        yield made
+        assert (site.alice.register(), site.bob.register()) == (200, 200)
+        yield site
     finally:
         machine.run("sipherd stop")
-        for sock in made.sockets.values():
+        for sock in site.sockets.values():
             sock.close()
 
 

@@ -46,7 +46,7 @@ class TracedServer:
 
     def ladder(self, copies: list[CapturedMessage], method: str) -> list[str]:
         """Return one method's messages as ladder lines, without 100 Trying or retransmissions."""
-        found = []
+        lines = []
         first = {(each.direction, each.message): each for each in reversed(copies)}
         for each in sorted(first.values(), key=lambda one: one.timestamp):
             if each.line == "SIP/2.0 100 Trying":
@@ -55,9 +55,9 @@ class TracedServer:
                 ends = [
                     self.names[int(end.rpartition(":")[2])] for end in each.direction.split(" -> ")
                 ]
-                said = each.line.partition(" sip:")[0].removeprefix("SIP/2.0 ")
-                found.append(f"{ends[0]} -> {ends[1]}: {said}")
-        return found
+                start_line = each.line.partition(" sip:")[0].removeprefix("SIP/2.0 ")
+                lines.append(f"{ends[0]} -> {ends[1]}: {start_line}")
+        return lines
 
 
 CALL_LADDER = """
@@ -104,13 +104,13 @@ def test_filtered_trace_ends_when_collector_disconnects(
     traced = TracedServer(make_server, tmp_path)
     ctl = traced.server.ctl
     with Collector("tcp") as panel:
-        asked = {"id": "1f", "uri": f"hep:127.0.0.1:{panel.port};transport=tcp;version=3"}
+        params = {"id": "1f", "uri": f"hep:127.0.0.1:{panel.port};transport=tcp;version=3"}
         assert (
-            ctl("trace_start", **asked, filter={"caller": "alice", "callee": "", "ip": ""}) == "OK"
+            ctl("trace_start", **params, filter={"caller": "alice", "callee": "", "ip": ""}) == "OK"
         )
         panel.accept_connection()
-        (shown,) = ctl("trace")["trace destinations"]
-        assert (shown["state"], shown["filters"]) == ("dynamic", [{"caller": "alice"}])
+        (destination,) = ctl("trace")["trace destinations"]
+        assert (destination["state"], destination["filters"]) == ("dynamic", [{"caller": "alice"}])
         with traced.phone("bob") as bob, traced.phone("alice") as alice:
             make_two_calls(bob, alice)
             make_two_calls(alice, bob)
@@ -146,11 +146,11 @@ def test_unreachable_collector_does_not_block_server(
 def test_opensips_cli_prints_a_call(make_server: ServerFactory, tmp_path: Path) -> None:
     port = free_port()
     traced = TracedServer(make_server, tmp_path, f'[control]\nhttp = "127.0.0.1:{port}"\n')
-    asked = ["-o", "communication_type=http", "-o", f"url=http://127.0.0.1:{port}/mi"]
+    options = ["-o", "communication_type=http", "-o", f"url=http://127.0.0.1:{port}/mi"]
     path = tmp_path / "said"
     with path.open("wb") as output:
         tool = subprocess.Popen(
-            ["opensips-cli", *asked, "-x", "trace", "callee=bob"],
+            ["opensips-cli", *options, "-x", "trace", "callee=bob"],
             stdout=output,
             stderr=output,
             env={**os.environ, "PYTHONUNBUFFERED": "1", "HOME": str(tmp_path)},

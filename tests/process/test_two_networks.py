@@ -39,26 +39,28 @@ class TwoNetworks(NamespaceNetwork):
     """The server's network namespace, plus one behind each of its interfaces."""
 
     def _create_namespaces(self) -> None:
-        for who in (PHONES_NAMESPACE, *self.nodes):
-            run_ip_command("netns", "add", self.namespace_name(who))
-            self.run_ip_command(who, "link", "set", "lo", "up")
+        for namespace in (PHONES_NAMESPACE, *self.nodes):
+            run_ip_command("netns", "add", self.namespace_name(namespace))
+            self.run_ip_command(namespace, "link", "set", "lo", "up")
         for node in self.nodes:
             peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
             self.run_ip_command(
                 PHONES_NAMESPACE, "link", "add", f"eth{node}", "type", "veth", *peer
             )
-            for who, device, end in ((PHONES_NAMESPACE, f"eth{node}", 1), (node, "eth0", 2)):
-                self.run_ip_command(who, "addr", "add", f"10.78.{node}.{end}/24", "dev", device)
-                self.run_ip_command(who, "link", "set", device, "up")
+            for namespace, device, end in ((PHONES_NAMESPACE, f"eth{node}", 1), (node, "eth0", 2)):
+                self.run_ip_command(
+                    namespace, "addr", "add", f"10.78.{node}.{end}/24", "dev", device
+                )
+                self.run_ip_command(namespace, "link", "set", device, "up")
 
 
 def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
     """Create a phone in one network that receives only from the server's address there."""
     server = (f"10.78.{node}.1", 5060)
     with network.in_namespace(node):
-        made = Phone(user, server, f"10.78.{node}.2", port)
-    made.sock.connect(server)
-    return made
+        phone = Phone(user, server, f"10.78.{node}.2", port)
+    phone.sock.connect(server)
+    return phone
 
 
 @pytest.fixture

@@ -85,12 +85,12 @@ def test_upgrade_succeeds_while_commands_keep_working(running, programs):
         running.signal(signal.SIGUSR2)
 
         def ask_on(_: int) -> int:
-            asked = 0
+            command_count = 0
             while " upgraded version=2 before=1" not in running.log:
                 assert running.ctl("version")
-                asked += 1
+                command_count += 1
                 time.sleep(0.01)
-            return asked
+            return command_count
 
         assert min(operators.map(ask_on, range(4))) > 1
     wait_for(lambda: versions(running) == {"2"}, WAIT_TIMEOUT_S)
@@ -153,10 +153,10 @@ BROKEN_VERSIONS = {
 
 def test_incompatible_version_is_rejected_with_reason(running, programs):
     before = running.children()
-    for number, (name, (edits, said)) in enumerate(BROKEN_VERSIONS.items(), 2):
+    for number, (name, (edits, reason)) in enumerate(BROKEN_VERSIONS.items(), 2):
         programs.install(str(number), edits)
         upgrade(running, "upgrade refused")
-        assert said in running.log, name
+        assert reason in running.log, name
     assert running.children() == before
     assert versions(running) == {"1"}
     assert assert_responds(running, "still")
@@ -253,7 +253,9 @@ algorithms = ["MD5"]
 
 
 @pytest.fixture
-def stored(pair: Pair, programs: InstalledVersions, tmp_path: Path) -> tuple[Server, Server]:
+def nodes_with_database(
+    pair: Pair, programs: InstalledVersions, tmp_path: Path
+) -> tuple[Server, Server]:
     """Two nodes, the first at version 1 with a database and digest authentication."""
     node, other = pair.node(1, pair.url(2)), pair.node(2, pair.url(1))
     create_tables(url := f"sqlite:///{tmp_path}/node.db")
@@ -267,20 +269,25 @@ def stored(pair: Pair, programs: InstalledVersions, tmp_path: Path) -> tuple[Ser
 
 def rows(directory: Path) -> int:
     with contextlib.closing(sqlite3.connect(directory / "node.db")) as database:
-        (found,) = database.execute("SELECT count(*) FROM location").fetchone()
-    return int(found)
+        (count,) = database.execute("SELECT count(*) FROM location").fetchone()
+    return int(count)
 
 
-def test_auth_storage_and_replication_survive_upgrade(stored, programs, tmp_path):
-    node, other = stored
+def test_auth_storage_and_replication_survive_upgrade(nodes_with_database, programs, tmp_path):
+    node, other = nodes_with_database
     with PasswordGuesser(("127.0.0.1", node.port), "alice") as phone:
         assert phone.guess("secret", 0) == 200
         wait_for(lambda: are_equal(node, other) and has_binding(other, "alice"))
         programs.install("2")
         upgrade(node, " upgraded version=2 before=1")
         # Old workers may stay for a while to finish their transactions.
-        found = {row["Type"]: row["Version"] for row in node.ctl("ps")["Processes"]}
-        assert found["storage"] == found["clusterer"] == found["timekeeper"] == "2"
+        version_by_role = {row["Type"]: row["Version"] for row in node.ctl("ps")["Processes"]}
+        assert (
+            version_by_role["storage"]
+            == version_by_role["clusterer"]
+            == version_by_role["timekeeper"]
+            == "2"
+        )
         assert phone.guess("wrong", 0) == 401
         assert phone.guess("secret", 0) == 200
     assert rows(tmp_path) == 1
@@ -289,8 +296,8 @@ def test_auth_storage_and_replication_survive_upgrade(stored, programs, tmp_path
     wait_for(lambda: has_binding(node, "bob"), WAIT_TIMEOUT_S)
 
 
-def test_sigterm_stops_server_in_each_upgrade_phase(stored, programs):
-    node, _ = stored
+def test_sigterm_stops_server_in_each_upgrade_phase(nodes_with_database, programs):
+    node, _ = nodes_with_database
     programs.install("2", {"settings/file": ("import json", "import json, time; time.sleep(600)")})
     node.signal(signal.SIGUSR2)
     family = {wait_for(lambda: validation_pid(node)), *node.children().values()}
@@ -333,17 +340,19 @@ class Installation:
         (packages,) = path.glob("lib/python*/site-packages")
         (packages / "dependencies.pth").write_text(f"{sysconfig.get_path('platlib')}\n")
         pip = [sys.executable, "-m", "pip", "--python", path, "install", "-q", "--no-index"]
-        subprocess.run([*pip, "--no-deps", "--no-build-isolation", sources], check=True, env=PURE_ENVIRONMENT)
+        subprocess.run(
+            [*pip, "--no-deps", "--no-build-isolation", sources], check=True, env=PURE_ENVIRONMENT
+        )
         return path
 
     def copy(self, before: str, version: str) -> Path:
         """Copy an installed version under a new number, as if pip had installed it."""
         old, new = (self.directory / f"sipherd-{name}" for name in (before, version))
         shutil.copytree(old, new, symlinks=True)
-        (about,) = new.glob("lib/python*/site-packages/sipherd-*.dist-info")
-        for file in (new / "bin" / "sipherd", about / "METADATA"):
+        (dist_info,) = new.glob("lib/python*/site-packages/sipherd-*.dist-info")
+        for file in (new / "bin" / "sipherd", dist_info / "METADATA"):
             file.write_text(file.read_text().replace(before, version))
-        about.rename(about.with_name(f"sipherd-{version}.dist-info"))
+        dist_info.rename(dist_info.with_name(f"sipherd-{version}.dist-info"))
         return new
 
     def choose(self, version: str) -> None:
@@ -362,9 +371,9 @@ class InstalledServer(Server):
     command: Path
 
     def launch(self) -> Server:
-        words = [self.command, "run", "-c", self.config_path]
+        argv = [self.command, "run", "-c", self.config_path]
         with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(words, stderr=log, env=PURE_ENVIRONMENT)
+            self.process = subprocess.Popen(argv, stderr=log, env=PURE_ENVIRONMENT)
         return self
 
 
@@ -387,6 +396,8 @@ def test_upgrade_uses_version_that_symlink_points_to(tmp_path):
     finally:
         server.cleanup()
     # Version 0.1.0 servers run the new command with their own Python.
-    words = [first / "bin" / "python", second / "bin" / "sipherd", "--version"]
-    stdout = subprocess.run(words, check=True, capture_output=True, text=True, env=PURE_ENVIRONMENT).stdout
+    argv = [first / "bin" / "python", second / "bin" / "sipherd", "--version"]
+    stdout = subprocess.run(
+        argv, check=True, capture_output=True, text=True, env=PURE_ENVIRONMENT
+    ).stdout
     assert stdout == f"sipherd 0.8.2 in {second}\n"

@@ -56,13 +56,13 @@ def attempts(server: Server, password: str = "secret") -> tuple[int, int]:
 
 
 def run_db_command(server: Server, command: str, password: str = "") -> None:
-    words = ["-m", "workers", "db", command, "alice@example.com", "-c", str(server.config_path)]
-    subprocess.run([sys.executable, *words], cwd=SOURCES, input=password, text=True, check=True)
+    arguments = ["-m", "workers", "db", command, "alice@example.com", "-c", str(server.config_path)]
+    subprocess.run([sys.executable, *arguments], cwd=SOURCES, input=password, text=True, check=True)
 
 
 def is_cached(server: Server) -> bool:
-    answer = send_command(server.runtime_dir, "auth_show", ["alice", "example.com"])
-    return answer.get("result", {}).get("state") == "known"
+    response = send_command(server.runtime_dir, "auth_show", ["alice", "example.com"])
+    return response.get("result", {}).get("state") == "known"
 
 
 def assert_alice_is_gone(*nodes: Server) -> None:

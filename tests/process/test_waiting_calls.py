@@ -72,12 +72,12 @@ class Peers:
         while True:
             data, source = self.names.recvfrom(4_096)
             asked = dns.message.from_wire(data)
-            said = dns.message.make_response(asked)
-            said.flags |= dns.flags.RA
+            response = dns.message.make_response(asked)
+            response.flags |= dns.flags.RA
             (query,) = asked.question
             if query.rdtype == dns.rdatatype.A:
-                said.answer.append(dns.rrset.from_text(query.name, 60, "IN", "A", "127.0.0.1"))
-            self.names.sendto(said.to_wire(), source)
+                response.answer.append(dns.rrset.from_text(query.name, 60, "IN", "A", "127.0.0.1"))
+            self.names.sendto(response.to_wire(), source)
             try:
                 assert self.phone.recv(65_536).startswith(b"INVITE ")
             except TimeoutError:
@@ -87,9 +87,9 @@ class Peers:
 
 @pytest.fixture
 def peers() -> Iterator[Peers]:
-    made = Peers()
-    yield made
-    for sock in (made.web, made.names, made.phone):
+    fakes = Peers()
+    yield fakes
+    for sock in (fakes.web, fakes.names, fakes.phone):
         sock.close()
 
 

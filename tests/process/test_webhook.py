@@ -62,13 +62,13 @@ def receive(port: int) -> Iterator[Any]:
     servers: list[tuple[ThreadingHTTPServer, threading.Thread]] = []
 
     def begin() -> list[dict[str, Any]]:
-        taken: list[dict[str, Any]] = []
-        handler = type("RecordingReceiver", (Receiver,), {"events": taken})
+        events: list[dict[str, Any]] = []
+        handler = type("RecordingReceiver", (Receiver,), {"events": events})
         server = ThreadingHTTPServer(("127.0.0.1", port), handler)
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         servers.append((server, thread))
-        return taken
+        return events
 
     yield begin
     for server, thread in servers:
@@ -106,18 +106,26 @@ def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
         alice.ack_failure(invite, alice.expect(404))
         kill(server, "timekeeper")
         wait_for(lambda: statistic(server, "waiting") == 7)
-        taken = receive()
+        events = receive()
         kill(server, "lookups")  # resets the retry backoff
-        wait_for(lambda: len({each["id"] for each in taken}) == 7)
-    assert [each["number"] for each in taken] == [1, 2, 3, 4, 5, 6, 7]
-    assert sorted(each["type"] for each in taken) == [
+        wait_for(lambda: len({each["id"] for each in events}) == 7)
+    assert [each["number"] for each in events] == [1, 2, 3, 4, 5, 6, 7]
+    assert sorted(each["type"] for each in events) == [
         *("call_ended", "call_failed", "call_started"),
         *("registered", "registered", "registered", "unregistered"),
     ]
-    found = {each["type"]: each["data"] for each in taken}
-    assert found["unregistered"]["aor"] == "carol@example.com"
-    assert found["call_started"]["did"] == found["call_ended"]["did"]
-    assert found["call_failed"]["caller"] == found["call_ended"]["caller"] == alice.aor
-    assert (found["call_ended"]["code"], found["call_ended"]["hung_up"]) == (200, "caller")
-    assert (found["call_failed"]["code"], found["call_failed"]["refused_by"]) == (404, "no phone")
+    data_by_type = {each["type"]: each["data"] for each in events}
+    assert data_by_type["unregistered"]["aor"] == "carol@example.com"
+    assert data_by_type["call_started"]["did"] == data_by_type["call_ended"]["did"]
+    assert (
+        data_by_type["call_failed"]["caller"] == data_by_type["call_ended"]["caller"] == alice.aor
+    )
+    assert (data_by_type["call_ended"]["code"], data_by_type["call_ended"]["hung_up"]) == (
+        200,
+        "caller",
+    )
+    assert (data_by_type["call_failed"]["code"], data_by_type["call_failed"]["refused_by"]) == (
+        404,
+        "no phone",
+    )
     assert server.stop() == 0

@@ -134,9 +134,7 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
     for now in (0, 1_000, 2_000):  # each claim has its own timeout
         assert killed_at(2, lambda: ring.append_change(TABLE, b"dying"))
         ring.append_change(TABLE, b"after")
-        assert (
-            read_all(reader, now) == read_all(reader, now + STALLED_WRITER_TIMEOUT_MS - 1) == []
-        )
+        assert read_all(reader, now) == read_all(reader, now + STALLED_WRITER_TIMEOUT_MS - 1) == []
         if now == 1_000:
             reader.skip_to_ring_head()
         else:
@@ -168,7 +166,7 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
         table.enable_change_log(ring, TABLE)
         for kill in crash_points(10):
             table.commit(key, table.read_with_commit_stamp(key)[1], before, 0, 1)
-            reader, known = ChangeReader(ring), table.read_with_commit_stamp(key)[0]
+            reader, last_seen = ChangeReader(ring), table.read_with_commit_stamp(key)[0]
             kill(table.commit, key, table.read_with_commit_stamp(key)[1], after, 1000, 1)
             table_changes = read_all(reader)
             if table_changes:  # a notified reader must find the change in the table
@@ -182,7 +180,7 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
             ]
             assert not reader.has_missed_changes
             stripe = table.hash_key(key) & table.lock_stripe_mask
-            if table.read_with_commit_stamp(key)[0] != known:
+            if table.read_with_commit_stamp(key)[0] != last_seen:
                 assert any(
                     table_change.key == key or table_change.stripe == stripe
                     for table_change in table_changes
@@ -200,16 +198,16 @@ def test_concurrent_writers_lose_no_changes():
             ring.append_change(writer, b"%d" % number * (1 + number % 15))
 
     pids = [spawn(lambda writer=writer: write(writer)) for writer in range(4)]
-    told: list[list[TableChange]] = [[], []]
+    changes_by_reader: list[list[TableChange]] = [[], []]
     while pids:
-        for mine, reader in zip(told, readers, strict=True):
-            mine += reader.read_changes(500, 0)
+        for changes, reader in zip(changes_by_reader, readers, strict=True):
+            changes += reader.read_changes(500, 0)
         pids = [pid for pid in pids if os.waitpid(pid, os.WNOHANG) == (0, 0)]
-    for mine, reader in zip(told, readers, strict=True):
-        mine += read_all(reader)
+    for changes, reader in zip(changes_by_reader, readers, strict=True):
+        changes += read_all(reader)
         assert not reader.has_missed_changes
         for writer in range(4):
-            keys = [change.key for change in mine if change.table == writer]
+            keys = [change.key for change in changes if change.table == writer]
             assert keys == [b"%d" % number * (1 + number % 15) for number in range(3_000)]
 
 
@@ -221,13 +219,13 @@ def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
             ring.append_change(TABLE, b"x" * 90)
 
     with child_processes(write, write) as pids:
-        for turn in range(200):
-            os.kill(pids[turn % 2], signal.SIGSTOP)
+        for iteration in range(200):
+            os.kill(pids[iteration % 2], signal.SIGSTOP)
             for _ in range(50):
-                assert all(change.key == b"x" * 90 for change in reader.read_changes(64, turn))
+                assert all(change.key == b"x" * 90 for change in reader.read_changes(64, iteration))
                 if reader.has_missed_changes:
                     reader.skip_to_ring_head()
-            os.kill(pids[turn % 2], signal.SIGCONT)
+            os.kill(pids[iteration % 2], signal.SIGCONT)
 
 
 def test_ring_tracks_which_readers_are_sleeping(ring):

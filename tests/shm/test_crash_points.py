@@ -115,9 +115,9 @@ def test_crash_at_any_store_leaves_the_old_or_the_new_record(
             put(table, key, before)
         for name in others[behind : behind + ahead]:
             put(table, name, records[name])
-        stamp = table.read_with_commit_stamp(key)[1]
+        commit_stamp = table.read_with_commit_stamp(key)[1]
         payload, units = after or (None, 0)
-        kill(table.commit, key, stamp, payload, 1000, units)
+        kill(table.commit, key, commit_stamp, payload, 1000, units)
         copy = tmp_path / "copy"
         committed.append(verify_after(table, key, records, before, after, copy))
         copy.unlink()
@@ -135,8 +135,8 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
             for name in colliding_keys(table, 4):
                 put(table, name, big)
             key = colliding_keys(table, 1)[0]
-            stamp = table.read_with_commit_stamp(key)[1]
-            if not killed_at(first, table.commit, key, stamp, new, 1000, 2):
+            commit_stamp = table.read_with_commit_stamp(key)[1]
+            if not killed_at(first, table.commit, key, commit_stamp, new, 1000, 2):
                 assert first > 15
                 return
             seen = contents(table)
@@ -180,8 +180,8 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
     table = make_table()
     for number in range(20):
         put(table, b"k%d" % number, (b"%d" % number * 40, 1))
-    stamp = table.read_with_commit_stamp(b"k3")[1]
-    assert killed_at(12, lambda: table.commit(b"k3", stamp, b"new" * 50, 1000, 2))
+    commit_stamp = table.read_with_commit_stamp(b"k3")[1]
+    assert killed_at(12, lambda: table.commit(b"k3", commit_stamp, b"new" * 50, 1000, 2))
     whole = contents(table)
     table.close()
     copy = tmp_path / "copy"

@@ -30,18 +30,18 @@ def test_connection_lifecycle():
     )
     table.mark_connection_closed(slot)
     assert not flows.accepts_responses(number)
-    following = table.add_connection(slot, 2, 3, False, 2_000, SENDER)
+    next_flow = table.add_connection(slot, 2, 3, False, 2_000, SENDER)
     first = Flow(table.add_connection(0, 1, 2, False, 3_000, b"x"), 3_000, False, 1, 2, False, b"x")
     for is_bound in (False, True):
-        flows.mark_registered(following if is_bound else 0)
+        flows.mark_registered(next_flow if is_bound else 0)
         flows.mark_registered(number)
-        assert table.has_registration(following) == is_bound
+        assert table.has_registration(next_flow) == is_bound
         assert table.list_open_flows() == [
             first,
-            Flow(following, 2_000, is_bound, 2, 3, False, SENDER),
+            Flow(next_flow, 2_000, is_bound, 2, 3, False, SENDER),
         ]
     table.mark_half_closed(slot)
-    assert [flows.accepts_responses(each) for each in (number, following)] == [False, True]
+    assert [flows.accepts_responses(each) for each in (number, next_flow)] == [False, True]
 
 
 def test_restarted_process_has_no_connections():
@@ -53,10 +53,13 @@ def test_restarted_process_has_no_connections():
     numbers = [table.add_connection(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
     table.mark_half_closed(2)
     assert [flows.accepts_responses(number) for number in numbers] == [True] * 3
-    for made_up in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # slot or process index out of range
-        assert (flows.is_open(made_up), flows.accepts_responses(made_up)) == (False, False)
-    for begins in (False, True):
-        table.reset() if begins else table.set_process_state(STREAMS_PROCESS_STOPPED)
+    for invalid_flow in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # slot or process index out of range
+        assert (flows.is_open(invalid_flow), flows.accepts_responses(invalid_flow)) == (
+            False,
+            False,
+        )
+    for is_reset in (False, True):
+        table.reset() if is_reset else table.set_process_state(STREAMS_PROCESS_STOPPED)
         assert [flows.is_open(number) for number in numbers] == [False] * 3
         assert [flows.accepts_responses(number) for number in numbers] == [False] * 3
         assert table.list_open_flows() == []

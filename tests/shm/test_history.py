@@ -22,10 +22,10 @@ NOON = 1_700_000_000_000
 ALICE, BOB = b"4930111@example.com", b"4930222@example.com"
 
 
-def call(number: int, who: bytes = ALICE, other: bytes = BOB, **more: object) -> HistoryEvent:
+def call(number: int, user: bytes = ALICE, other: bytes = BOB, **more: object) -> HistoryEvent:
     """Return an answered-call event whose time and Call-ID depend on `number`."""
-    known = {"source": b"203.0.113.8:5060", "call_id": b"call-%d@x" % number, "code": 200}
-    return HistoryEvent(EventKind.CALL, NOON + number * 1_000, who, other, **{**known, **more})
+    fields = {"source": b"203.0.113.8:5060", "call_id": b"call-%d@x" % number, "code": 200}
+    return HistoryEvent(EventKind.CALL, NOON + number * 1_000, user, other, **{**fields, **more})
 
 
 def test_event_round_trips_through_encoding():
@@ -63,7 +63,7 @@ def test_event_is_found_by_each_participant(text):
 def test_name_lookup_ignores_case_and_notation():
     history = History.create(None, MIN_FILE_BYTES)
     phone = {"source": b"[2001:db8::7]:5060"}
-    event = call(1, who=b"AZ@example.com", other=b"+4930222@example.com", **phone)
+    event = call(1, user=b"AZ@example.com", other=b"+4930222@example.com", **phone)
     history.add(event)
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
@@ -98,8 +98,8 @@ def test_newest_event_evicts_the_oldest():
     assert history.search(b"call-4499", 9) == history_events[:-3:-1]
 
 
-@pytest.mark.parametrize(("size", "kept"), [(0, 4), (1, 3)])
-def test_ring_capacity_does_not_depend_on_previous_contents(size, kept):
+@pytest.mark.parametrize(("size", "expected_count"), [(0, 4), (1, 3)])
+def test_ring_capacity_does_not_depend_on_previous_contents(size, expected_count):
     ring = EventRing.create(None, MIN_FILE_BYTES)
     ring.append(b"\x08\0\0\0" * (ring.size // 4 - EVENT_HEADER_BYTES // 4), 0, 0, 0, 0)
     bodies = [
@@ -107,11 +107,11 @@ def test_ring_capacity_does_not_depend_on_previous_contents(size, kept):
     ]
     for body in bodies:
         ring.append(body, 0, 0, 0, 0)
-    found, position = [], ring.oldest_position()
+    results, position = [], ring.oldest_position()
     while position:
-        found.append(ring.read_body(position)[0])
+        results.append(ring.read_body(position)[0])
         position = ring.next_position(position)
-    assert found == [*range(6 - kept, 6)]
+    assert results == [*range(6 - expected_count, 6)]
     assert ring.read_body(ring.oldest_position() - ring.size) == b"", (
         "overwritten on the previous lap of the ring"
     )
@@ -147,8 +147,8 @@ def test_a_number_is_found_by_its_last_digits():
     history = History.create(None, MIN_FILE_BYTES)
     for number in range(20_000):  # wraps the ring more than once
         history.add(call(number, b"%d@192.0.2.1" % (4930_000_000 + number), b"+1%d@x" % number))
-    found = set(history.numbers_ending_with(b"19876"))
-    assert found == {b"4930019876@192.0.2.1", b"+119876@x"}
+    numbers = set(history.numbers_ending_with(b"19876"))
+    assert numbers == {b"4930019876@192.0.2.1", b"+119876@x"}
     assert set(history.numbers_ending_with(b"77777")) == set()
     short, long = b"77777@x", b"123456789077777@x"
     history.add(call(20_000, short, long))
@@ -267,7 +267,7 @@ def test_truncated_fields_are_still_found_and_deduplicated():
 
 def test_event_is_found_by_account_and_by_transferor():
     history = History.create(None, MIN_FILE_BYTES)
-    event = call(1, who=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
+    event = call(1, user=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
     history.add(event)
     history_event = call(2, transferred_by=b"call_transfer")  # transferred by a control command
     history.add(history_event)
@@ -303,15 +303,15 @@ def test_duplicate_event_is_not_added():
 def test_bindings_expiring_in_the_same_second_are_separate_events():
     history = History.create(None, MIN_FILE_BYTES)
     desk = HistoryEvent(EventKind.EXPIRED, NOON, ALICE, source=b"192.0.2.1:5060", phrase=b"desk")
-    home = desk._replace(source=b"192.0.2.2:5060")
-    beside = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
-    assert [history.add(each) for each in (desk, home, beside)] == [True] * 3
-    for each in (desk, home, beside):
+    other_host = desk._replace(source=b"192.0.2.2:5060")
+    other_port = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
+    assert [history.add(each) for each in (desk, other_host, other_port)] == [True] * 3
+    for each in (desk, other_host, other_port):
         assert not history.add(each._replace(node=2)), (
             "the same event from another node is a duplicate"
         )
-    assert [*history.events()] == [desk, home, beside]
-    assert history.search(b"192.0.2.2", 9) == [home]
+    assert [*history.events()] == [desk, other_host, other_port]
+    assert history.search(b"192.0.2.2", 9) == [other_host]
 
 
 def test_old_events_are_purged():
@@ -346,19 +346,19 @@ def test_history_survives_a_writer_crash_at_any_store(tmp_path):
     """The next writer may or may not find the interrupted event, but finds all earlier ones."""
     path = str(tmp_path / "history")
     History.create(path, MIN_FILE_BYTES).close()
-    known: list[HistoryEvent] = []
+    earlier_events: list[HistoryEvent] = []
     for number, kill in enumerate(crash_points(5)):
         kill(lambda number=number: History.open_exclusive(path).add(call(number)))
         history = History.open_exclusive(path)
         history_events = history.search(ALICE, 999)[::-1]
-        assert history_events[: len(known)] == known
-        assert len(history_events) - len(known) < 2
-        known = history_events
+        assert history_events[: len(earlier_events)] == earlier_events
+        assert len(history_events) - len(earlier_events) < 2
+        earlier_events = history_events
         assert [*history.events()] == history_events
         for name in (BOB, b"203.0.113.8"):
             assert history.search(name, 999)[::-1] == history_events
         history.close()
-    assert call(number) in known
+    assert call(number) in earlier_events
 
 
 def test_only_one_process_can_be_the_writer(tmp_path):

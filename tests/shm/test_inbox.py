@@ -47,10 +47,10 @@ def test_the_ring_wraps_at_every_offset():
         if inbox.push(*message):
             queue.append(message)
         else:
-            taken = inbox.pop_batch(source.randrange(1, 9))
-            assert taken == queue[: len(taken)]
-            assert taken
-            del queue[: len(taken)]
+            batch = inbox.pop_batch(source.randrange(1, 9))
+            assert batch == queue[: len(batch)]
+            assert batch
+            del queue[: len(batch)]
     assert inbox.pop_batch(1000) == queue
 
 
@@ -71,20 +71,20 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
 def test_push_waits_for_a_preempted_producer(monkeypatch):
     monkeypatch.setattr(rings, "LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
     inbox = Inbox.create(size=4096)
-    held, holds = os.pipe()
+    locked_read, locked_write = os.pipe()
 
     def hold() -> None:
         inbox.arena.lock(layout.HEADER_BYTES)
-        os.write(holds, b".")
+        os.write(locked_write, b".")
         time.sleep(0.02)
         inbox.arena.unlock(layout.HEADER_BYTES)
 
     child = spawn(hold)
-    os.read(held, 1)
+    os.read(locked_read, 1)
     assert inbox.push(1, b"a", 0, b"ACK")
     assert wait(child) == 0
-    os.close(held)
-    os.close(holds)
+    os.close(locked_read)
+    os.close(locked_write)
 
 
 def test_consumer_that_keeps_up_uses_only_the_start_of_the_ring():
@@ -110,15 +110,15 @@ def test_stalled_consumer_has_the_full_ring_capacity():
     assert [number for _, _, number, _ in inbox.pop_batch(count + 1)] == list(range(count))
 
 
-@pytest.mark.parametrize("dies", ["its owner", "a producer"])
-def test_crash_while_rewinding_leaves_a_consistent_ring(dies):
+@pytest.mark.parametrize("crashing", ["its owner", "a producer"])
+def test_crash_while_rewinding_leaves_a_consistent_ring(crashing):
     data = bytes(2_000)
     for kill in crash_points(4):
         inbox = Inbox.create(size=1 << 20)
         for _ in range(100):
             assert inbox.push(1, b"a", 0, data)
         assert len(inbox.pop_batch(100)) == 100
-        if dies == "its owner":
+        if crashing == "its owner":
             kill(inbox.pop_batch, 1)
         else:
             kill(inbox.push, 1, b"a", 0, data)
@@ -203,21 +203,21 @@ def test_no_wake_up_is_lost_between_processes():
     wake = os.eventfd(0, os.EFD_NONBLOCK)
     producers, each = 3, 3000
 
-    def produce(who: int) -> None:
+    def produce(producer: int) -> None:
         for number in range(each):
-            while not inbox.push(who, b"address", number, b"x" * (number % 500)):
+            while not inbox.push(producer, b"address", number, b"x" * (number % 500)):
                 os.sched_yield()
             wake_inbox_owner(inbox, wake)
 
-    pids = [spawn(lambda who=who: produce(who)) for who in range(producers)]
+    pids = [spawn(lambda producer=producer: produce(producer)) for producer in range(producers)]
     poll = select.poll()
     poll.register(wake, select.POLLIN)
     expected = [0] * producers
     received = 0
     while received < producers * each:
-        for who, address, number, data in inbox.pop_batch(64):
-            assert (number, address, len(data)) == (expected[who], b"address", number % 500)
-            expected[who] += 1
+        for producer, address, number, data in inbox.pop_batch(64):
+            assert (number, address, len(data)) == (expected[producer], b"address", number % 500)
+            expected[producer] += 1
             received += 1
         if inbox.request_wakeup():
             # The consumer polls with a timeout in case a producer dies before its eventfd_write. No

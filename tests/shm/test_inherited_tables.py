@@ -74,28 +74,28 @@ KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
 def test_mapping_an_inherited_table_does_not_modify_it(tmp_path, name):
     create, over = KINDS[name]
     path = tmp_path / name
-    made = create(str(path))
+    created = create(str(path))
     before = path.read_bytes()
-    found = over(Arena.inherit(made.arena.descriptor, name))
-    assert type(found) is type(made)
-    assert found.arena.size == made.arena.size
+    inherited = over(Arena.inherit(created.arena.descriptor, name))
+    assert type(inherited) is type(created)
+    assert inherited.arena.size == created.arena.size
     assert path.read_bytes() == before
     # change the capacity and fix up the header checksum
-    made.arena.put_u64(64, 2 * made.arena.u64(64))
-    made.arena.put_u64(256, made.arena.hash_range(0, 256, 1))
+    created.arena.put_u64(64, 2 * created.arena.u64(64))
+    created.arena.put_u64(256, created.arena.hash_range(0, 256, 1))
     with pytest.raises(ShmError, match="has an inconsistent header"):
-        over(Arena.inherit(made.arena.descriptor, name))
-    made.arena.put_u32(8, 999)  # the layout version
+        over(Arena.inherit(created.arena.descriptor, name))
+    created.arena.put_u32(8, 999)  # the layout version
     with pytest.raises(ShmError, match=f"{name} has layout version 999"):
-        over(Arena.inherit(made.arena.descriptor, name))
+        over(Arena.inherit(created.arena.descriptor, name))
 
 
 @pytest.mark.parametrize("name", KINDS)
 def test_table_of_another_type_is_rejected(tmp_path, name):
     other = "page" if name != "page" else "shards"
-    made = KINDS[other][0](str(tmp_path / other))
+    table = KINDS[other][0](str(tmp_path / other))
     with pytest.raises(ShmError, match=r"is not a \w+ file"):
-        KINDS[name][1](Arena.inherit(made.arena.descriptor, name))
+        KINDS[name][1](Arena.inherit(table.arena.descriptor, name))
 
 
 def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
@@ -106,13 +106,13 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     assert other.read_with_commit_stamp(b"alice")[0] == b"payload"
     assert other.count == 1
     stripe_at = table.stripe_lock_offset(table.hash_key(b"alice"))
-    held = os.eventfd(0)
+    locked_fd = os.eventfd(0)
     if (pid := os.fork()) == 0:
         table.arena.lock(stripe_at)
-        os.eventfd_write(held, 1)
+        os.eventfd_write(locked_fd, 1)
         while True:
             signal.pause()  # until it is killed
-    os.eventfd_read(held)
+    os.eventfd_read(locked_fd)
     try:
         with pytest.raises(LockTimeout):
             LocationTable.from_arena(Arena.inherit(table.arena.descriptor, "t")).commit(

@@ -57,19 +57,19 @@ def assert_consistent(pipes: RateLimitTable) -> bool:
     "algorithm",
     [ALGORITHM_TAILDROP, ALGORITHM_RED, ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_CPU_FEEDBACK],
 )
-@pytest.mark.parametrize("taken", [0, 4])
-def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
-    for kill in crash_points(1 if taken else 10):
+@pytest.mark.parametrize("used", [0, 4])
+def test_crash_in_a_check_costs_at_most_one_count(algorithm, used):
+    for kill in crash_points(1 if used else 10):
         pipes = make()
         pipe_view.store_load_sample(pipes, 0.5, 0, NOW)
-        for _ in range(taken):
+        for _ in range(used):
             pipes.check_request(b"p", 5, algorithm, NOW)
         kill(pipes.check_request, b"p", 5, algorithm, NOW + 1)
         left = count_admitted(pipes, b"p", 5, algorithm, NOW + 1)
         if algorithm == ALGORITHM_CPU_FEEDBACK:
             assert left == 10
         else:
-            assert 5 - taken - 1 <= left <= 5 - taken
+            assert 5 - used - 1 <= left <= 5 - used
         assert count_admitted(pipes, b"p", 5, algorithm, NOW + 9_000) in (5, 10)
         assert pipes.check_request(b"other", 5, algorithm, NOW + 9_000) == ADMITTED
         assert assert_consistent(pipes)
@@ -121,16 +121,16 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
     for kill in crash_points(3):
         pipes = make()
         pipes.find_or_create_pipe(b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW)
-        told: list[Callable[[], object]] = [
+        reports: list[Callable[[], object]] = [
             lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 1, 3, NOW),
             lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 2, 7, NOW),
         ]
-        told[0]()
-        kill(told[1])
+        reports[0]()
+        kill(reports[1])
         dump = pipe_view.dump_pipe(pipes, b"p", NOW)
         assert dump is not None
         assert dump.counts_by_peer.get(2, 0) in (0, 3, 7)
-        told[1]()
+        reports[1]()
         assert count_admitted(pipes, b"p", 10, ALGORITHM_SLOT_BASED_TAILDROP, NOW) == 3
 
 
@@ -170,7 +170,7 @@ STEP_MS = 5
 
 
 def offer(
-    pipes: RateLimitTable, algorithm: int, load: int, file: Path, orders: int, answers: int
+    pipes: RateLimitTable, algorithm: int, load: int, file: Path, orders: int, result_fd: int
 ) -> None:
     """Offer one worker's share of `load` times the limit evenly; log the admission times."""
     with file.open("wb", buffering=0) as log:
@@ -182,7 +182,7 @@ def offer(
                 sent += 1
                 if pipes.check_request(b"trunk", LIMIT, algorithm, START_MS + now) == ADMITTED:
                     log.write(struct.pack("=Q", now))
-            os.write(answers, file.name.encode())
+            os.write(result_fd, file.name.encode())
 
 
 @pytest.mark.parametrize("load", [1, 2, 10])
@@ -198,32 +198,36 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     """
     pipes = RateLimitTable.create(None, 8, FAST_TIMING, seed=7)
     files = [tmp_path / str(number) for number in range(WORKERS)]
-    orders, answers = [os.pipe() for _ in files], os.pipe()
+    orders, result_pipe = [os.pipe() for _ in files], os.pipe()
     workers = [
         spawn(
-            lambda file=file, orders=read: offer(pipes, algorithm, load, file, orders, answers[1])
+            lambda file=file, orders=read: offer(
+                pipes, algorithm, load, file, orders, result_pipe[1]
+            )
         )
         for file, (read, _) in zip(files, orders, strict=True)
     ]
-    living = set(range(WORKERS))
+    running = set(range(WORKERS))
     for now in range(0, RUN_MS, STEP_MS):
-        for number in living:
+        for number in running:
             os.write(orders[number][1], b".")
         if now == RUN_MS // 2:
             os.kill(workers[0], signal.SIGKILL)
             assert wait(workers[0]) == -signal.SIGKILL
-            living.discard(0)
+            running.discard(0)
         done: set[int] = set()
-        while not living <= done:
-            done.update(map(int, os.read(answers[0], 100).decode()))
+        while not running <= done:
+            done.update(map(int, os.read(result_pipe[0], 100).decode()))
     assert [wait(pid) for pid in workers[1:]] == [0, 0, 0]
-    for descriptor in (*answers, *(each for pair in orders for each in pair)):
+    for descriptor in (*result_pipe, *(each for pair in orders for each in pair)):
         os.close(descriptor)
     admitted = [
-        moment for file in files for (moment,) in struct.iter_unpack("=Q", file.read_bytes())
+        admitted_at
+        for file in files
+        for (admitted_at,) in struct.iter_unpack("=Q", file.read_bytes())
     ]
     step = SLOT_MS if algorithm == ALGORITHM_SLOT_BASED_TAILDROP else WINDOW_MS
-    counts = Counter(moment // step for moment in admitted)
+    counts = Counter(admitted_at // step for admitted_at in admitted)
     steps = WINDOW_MS // step
     for first in range(-steps, RUN_MS // step + 1):
         window = sum(counts[each] for each in range(first, first + steps))

@@ -57,12 +57,12 @@ def test_unlocking_a_lock_that_is_not_held_raises(arena):
 def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     table.arena.lock_wait_ns = 2_000_000
     assert table.commit(b"alice", 0, b"one", 1, 1)
-    stamp = table.read_with_commit_stamp(b"alice")[1]
+    commit_stamp = table.read_with_commit_stamp(b"alice")[1]
     stripe = table.hash_key(b"alice") & table.lock_stripe_mask
     pid = spawn_stopped(lambda: table.lock_stripe(stripe))
     try:
         with pytest.raises(LockTimeout, match="held for too long"):
-            table.commit(b"alice", stamp, b"two", 1, 1)
+            table.commit(b"alice", commit_stamp, b"two", 1, 1)
         assert table.read_with_commit_stamp(b"alice")[0] == b"one"
         assert table.scan(0, 1000)[0] == [(b"alice", b"one")]
         for number in range(20):
@@ -72,21 +72,21 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
         assert reclaim_leaked_slots(table) == 0
     finally:
         end(pid)
-    assert table.commit(b"alice", stamp, b"two", 1, 1)
+    assert table.commit(b"alice", commit_stamp, b"two", 1, 1)
     assert table.recovered_lock_count == 1
     assert check_table(table).ok
 
 
 def test_locks_of_dead_processes_are_recovered_and_counted(table):
     assert recover_abandoned_locks(table) == 0
-    holds = (lambda: table.lock_stripe(3)), (lambda: table.slabs.lock_free_list(0, 1))
-    for number, hold in enumerate(holds, 1):
+    lock_actions = (lambda: table.lock_stripe(3)), (lambda: table.slabs.lock_free_list(0, 1))
+    for number, hold in enumerate(lock_actions, 1):
         assert run(hold) == 0
         reclaim_leaked_slots(table, 1)
         assert (table.recovered_lock_count, recover_abandoned_locks(table)) == (number, 0)
     (key,) = colliding_keys(table, 1)  # also recovered by a process that frees a slot
     assert table.commit(key, 0, b"v", 1, 1)
-    assert run(holds[1]) == 0
+    assert run(lock_actions[1]) == 0
     assert table.commit(key, table.last_commit_stamp, None, 0, 0)
     assert (table.recovered_lock_count, check_table(table).leaked_slots) == (3, 0)
 
@@ -133,7 +133,9 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
 )
 def test_locks_held_at_power_failure_are_free_after_attach(tmp_path, create, use):
     table = create(str(tmp_path / "table"))
-    locks = range(LOCK_OFFSET, getattr(table, "buckets_offset", LOCK_OFFSET + 1), layout.CACHE_LINE_BYTES)
+    locks = range(
+        LOCK_OFFSET, getattr(table, "buckets_offset", LOCK_OFFSET + 1), layout.CACHE_LINE_BYTES
+    )
     for at in locks:
         table.arena.lock(at)
     left = shutil.copy(tmp_path / "table", tmp_path / "left")
@@ -180,15 +182,25 @@ def test_atomic_word_operations(arena):
     assert arena.fetch_add_u64(LOCK_OFFSET, 3) == 5
     arena.add_u64(LOCK_OFFSET, -1)
     arena.add_unshared_u64(LOCK_OFFSET, 2)
-    assert [arena.compare_swap_u64(LOCK_OFFSET, *pair) for pair in ((8, 1), (9, 1 << 40))] == [False, True]
+    assert [arena.compare_swap_u64(LOCK_OFFSET, *pair) for pair in ((8, 1), (9, 1 << 40))] == [
+        False,
+        True,
+    ]
     assert arena.u64(LOCK_OFFSET) == 1 << 40
-    assert [arena.compare_swap_u32(LOCK_OFFSET, *pair) for pair in ((7, 1), (0, 4))] == [False, True]
-    assert (arena.u32(LOCK_OFFSET), arena.u16(LOCK_OFFSET), arena.u32(LOCK_OFFSET + 4)) == (4, 4, 1 << 8)
+    assert [arena.compare_swap_u32(LOCK_OFFSET, *pair) for pair in ((7, 1), (0, 4))] == [
+        False,
+        True,
+    ]
+    assert (arena.u32(LOCK_OFFSET), arena.u16(LOCK_OFFSET), arena.u32(LOCK_OFFSET + 4)) == (
+        4,
+        4,
+        1 << 8,
+    )
 
 
 def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
-    for place, epoch in enumerate((6, 7, 9, 10, 2**32 - 1)):
-        arena.put_u64(LOCK_OFFSET + 8 * place, epoch << 32 | 10**place)
+    for index, epoch in enumerate((6, 7, 9, 10, 2**32 - 1)):
+        arena.put_u64(LOCK_OFFSET + 8 * index, epoch << 32 | 10**index)
     assert arena.sum_recent_counts(LOCK_OFFSET, 5, 7, 2) == 110
     assert arena.sum_recent_counts(LOCK_OFFSET, 2, 7, 2) == 10
     assert arena.sum_recent_counts(LOCK_OFFSET, 5, 2**32 - 1, 7) == 10_001, "epochs wrap around"
@@ -197,17 +209,17 @@ def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
 def test_arena_file_is_private_and_preallocated(tmp_path):
     path = tmp_path / "file"
     arena = Arena.create(str(path), 1 << 20)
-    found = path.stat()
-    assert (found.st_mode & 0o777, found.st_size) == (0o600, 1 << 20)
-    assert found.st_blocks * 512 >= 1 << 20, (
+    status = path.stat()
+    assert (status.st_mode & 0o777, status.st_size) == (0o600, 1 << 20)
+    assert status.st_blocks * 512 >= 1 << 20, (
         "without preallocation, a full disk would crash the writer"
     )
-    for taken, reason in (
+    for open_file, reason in (
         (Arena.open_exclusive, "in use by another"),
         (Arena.open_private, "in use by another"),
     ):
         with pytest.raises(ShmUnavailable, match=reason):
-            taken(str(path))
+            open_file(str(path))
     with pytest.raises(ShmError, match="exists already"):
         Arena.create(str(path), 1 << 20)
     joined = Arena.open_shared(str(path))

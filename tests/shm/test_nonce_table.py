@@ -44,10 +44,10 @@ def test_retransmission_is_accepted_for_a_limited_time():
 def test_every_slot_of_a_set_detects_replays():
     table = new_table(1)
     for twin, verdict in ((1, NONCE_ACCEPTED), (2, NONCE_REPLAYED)):
-        found = [
+        results = [
             table.record_use(number + 1, NOW_MS, 1, twin, NOW) for number in range(SLOTS_PER_BUCKET)
         ]
-        assert found == [verdict] * SLOTS_PER_BUCKET
+        assert results == [verdict] * SLOTS_PER_BUCKET
 
 
 def test_out_of_order_nonce_counts_are_accepted_within_the_window():
@@ -67,9 +67,9 @@ def test_replay_detection_matches_a_set_model(counts):
     table = new_table()
     seen: set[int] = set()
     for twin, nc in enumerate(counts, 1):
-        known = nc in seen or nc < max(seen, default=0) - 64
+        is_replay = nc in seen or nc < max(seen, default=0) - 64
         assert table.record_use(7, NOW_MS, nc, twin, NOW) == (
-            NONCE_REPLAYED if known else NONCE_ACCEPTED
+            NONCE_REPLAYED if is_replay else NONCE_ACCEPTED
         )
         seen.add(nc)
 
@@ -131,11 +131,11 @@ def test_clock_set_back_blocks_a_full_set_for_at_most_twelve_seconds(used, back_
     other = NonceTable.from_arena(table.arena)
     for number in range(used):
         table.record_use(number + 100, NOW_MS - used + number, 1, 1, NOW)
-    for twin, found in ((1, verdict), (2, verdict or NONCE_REPLAYED)):
+    for twin, expected in ((1, verdict), (2, verdict or NONCE_REPLAYED)):
         assert {
             table.record_use(index + 1, now * 1000, 1, twin, now)
             for index in range(SLOTS_PER_BUCKET)
-        } == {found}
+        } == {expected}
     assert (other.record_use(77, NOW_MS - 999, 1, 1, NOW) == NONCE_TOO_OLD) == (
         verdict == NONCE_TOO_OLD
     )

@@ -16,8 +16,8 @@ def add(outbox: EventOutbox, number: int, text: bytes = b"{}") -> bool:
     return outbox.add(b"%032x" % number, text)
 
 
-def numbers(outbox: EventOutbox, most: int = 100_000) -> list[int]:
-    return [event.sequence_number for event in outbox.pending_events(most)]
+def numbers(outbox: EventOutbox, limit: int = 100_000) -> list[int]:
+    return [event.sequence_number for event in outbox.pending_events(limit)]
 
 
 def test_events_stay_queued_in_order_until_accepted():
@@ -46,17 +46,17 @@ def test_unread_events_are_limited_by_the_file_size(tmp_path):
             assert numbers(reader) == list(range(1, 52))
             reader.last_delivered_sequence = 51
             assert numbers(reader) == []
-    kept = numbers(reader)
-    assert kept == list(range(9_001 - len(kept), 9_001))
-    assert 2_000 < len(kept) < 8_000
-    assert kept == numbers(writer), "the reader's position has been overwritten"
+    remaining = numbers(reader)
+    assert remaining == list(range(9_001 - len(remaining), 9_001))
+    assert 2_000 < len(remaining) < 8_000
+    assert remaining == numbers(writer), "the reader's position has been overwritten"
     assert os.stat(path).st_size == MIN_FILE_BYTES
     larger = EventOutbox.create(None, 2 * MIN_FILE_BYTES)
     larger.copy_from(writer)
     assert (larger.newest_sequence_number, larger.last_delivered_sequence, numbers(larger)) == (
         9_000,
         51,
-        kept,
+        remaining,
     )
 
 
@@ -85,8 +85,8 @@ def test_outbox_survives_a_crash_at_any_store(tmp_path):
     for stores, kill in enumerate(crash_points(6), 1):
         kill(lambda stores=stores: add(EventOutbox.open_exclusive(path), stores))
         outbox = EventOutbox.open_exclusive(path)
-        known = [int(event.id, 16) for event in outbox.pending_events(999)]
-        assert add(outbox, stores) == (stores not in known)
+        pending_ids = [int(event.id, 16) for event in outbox.pending_events(999)]
+        assert add(outbox, stores) == (stores not in pending_ids)
         assert [int(event.id, 16) for event in outbox.pending_events(999)] == list(
             range(1, stores + 1)
         )

@@ -83,9 +83,9 @@ def test_per_second_limit_is_independent_of_the_slot_period(slot_period):
 @pytest.mark.parametrize("algorithm", [ALGORITHM_SLOT_BASED_TAILDROP, ALGORITHM_SLIDING_SECOND])
 def test_limit_applies_after_slot_numbers_wrap_around(algorithm):
     """With 10 ms slots, this happens after 497 days of uptime."""
-    pipes, anew = make(timing=TIMING._replace(slot_period_ms=10)), 10 << 32
+    pipes, wrap_ms = make(timing=TIMING._replace(slot_period_ms=10)), 10 << 32
     passed = [
-        sum(pipes.check_request(b"p", 2, algorithm, anew + ms) for _ in range(3))
+        sum(pipes.check_request(b"p", 2, algorithm, wrap_ms + ms) for _ in range(3))
         for ms in (100, 600, 1_200, 2_100, 2_300)
     ]
     assert passed == [2, 0, 2, 0, 2]
@@ -144,11 +144,11 @@ def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
     later = START + 4_000_000
     pid = spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK_OFFSET))
     try:
-        asked = [
+        results = [
             pipes.check_request(name, 1, ALGORITHM_SLOT_BASED_TAILDROP, later)
             for name in (used[0], b"new")
         ]
-        assert (asked, pipes.remove_idle_pipes(later)) == ([ADMITTED, PIPE_TABLE_FULL], 0)
+        assert (results, pipes.remove_idle_pipes(later)) == ([ADMITTED, PIPE_TABLE_FULL], 0)
     finally:
         end(pid)
     assert (pipes.remove_idle_pipes(START), pipes.pipe_count) == (0, 4)

@@ -218,8 +218,8 @@ def test_idle_pipe_is_evicted_without_losing_counts():
         pipes.check_request(b"one more", 1, ALGORITHM_SLOT_BASED_TAILDROP, later) == PIPE_TABLE_FULL
     )
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, later)}
-    kept = {b"declared": 0, b"p3": 2_500}
-    assert rates == kept | {b"new%d" % number: 0 for number in range(6)}
+    survivors = {b"declared": 0, b"p3": 2_500}
+    assert rates == survivors | {b"new%d" % number: 0 for number in range(6)}
     for number in range(1, 999):  # the tags of evicted pipes are reused as well
         assert (
             pipes.check_request(
@@ -234,11 +234,11 @@ def test_large_table_is_searched_for_a_free_slot_incrementally():
     for number in range(128):
         assert pipe_view.declare_pipe(pipes, b"%d" % number, 5, ALGORITHM_SLOT_BASED_TAILDROP, 0)
     assert pipes.check_request(b"old", 1, ALGORITHM_SLOT_BASED_TAILDROP, START) == ADMITTED
-    asked = [
+    results = [
         pipes.check_request(b"new", 1, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000)
         for _ in range(3)
     ]
-    assert asked == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, ADMITTED]
+    assert results == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, ADMITTED]
     assert not pipe_view.declare_pipe(
         pipes, b"one more", 5, ALGORITHM_SLOT_BASED_TAILDROP, START + 9_000
     )
@@ -256,8 +256,8 @@ def test_large_table_is_searched_for_a_free_slot_incrementally():
 )
 def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
     pipes = make()
-    asked = [pipes.check_request(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
-    assert asked == [ADMITTED, ADMITTED, REJECTED, REJECTED]
+    results = [pipes.check_request(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
+    assert results == [ADMITTED, ADMITTED, REJECTED, REJECTED]
 
 
 def test_unused_pipes_expire():
@@ -369,10 +369,10 @@ def test_per_second_allowance_returns_gradually_within_a_slot():
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
-    odd = make(timing=PipeTiming(window_size_ms=3_000, slot_period_ms=150))
+    uneven = make(timing=PipeTiming(window_size_ms=3_000, slot_period_ms=150))
     assert (
         sum(
-            odd.check_request(b"p", 9, ALGORITHM_SLIDING_SECOND, 3_000 + ms)
+            uneven.check_request(b"p", 9, ALGORITHM_SLIDING_SECOND, 3_000 + ms)
             for ms in [0] * 9 + [999]
         )
         == 9
@@ -546,9 +546,11 @@ def test_long_name_is_shortened_identically_on_every_node():
     for pipes in (one, other):
         pipes.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START)
     assert pipe_view.local_pipe_counts(one, START) == pipe_view.local_pipe_counts(other, START)
-    [(told, _)] = pipe_view.local_pipe_counts(one, START)
-    assert told == name[:47] + b"~7a5f6d06de678ce3", "released versions shorten it the same way"
-    assert pipe_view.store_peer_count(other, told, 2, 1, 4, START)
+    [(reported_name, _)] = pipe_view.local_pipe_counts(one, START)
+    assert reported_name == name[:47] + b"~7a5f6d06de678ce3", (
+        "released versions shorten it the same way"
+    )
+    assert pipe_view.store_peer_count(other, reported_name, 2, 1, 4, START)
     assert other.check_request(name, 5, ALGORITHM_SLOT_BASED_TAILDROP, START) == REJECTED
 
 

@@ -84,8 +84,8 @@ def test_reused_worker_slot_has_no_state_of_the_previous_worker():
 
 def test_serving_and_draining_workers_are_listed():
     workers = WorkerTable.create()
-    for place, order in enumerate(WorkerCommand):
-        workers.init_slot(place, 1, order)
+    for index, command in enumerate(WorkerCommand):
+        workers.init_slot(index, 1, command)
     workers.increment_version()
     serving = [
         WorkerCommand.SERVE,
@@ -101,9 +101,9 @@ def test_serving_and_draining_workers_are_listed():
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
     workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
     assert (workers.increment_version(), workers.draining_slots()) == (0, [MAX_WORKER_SLOTS - 1])
-    for place in (-1, MAX_WORKER_SLOTS):
+    for index in (-1, MAX_WORKER_SLOTS):
         with pytest.raises(ShmError, match="no worker slot"):
-            workers.set_command(place, WorkerCommand.SERVE)
+            workers.set_command(index, WorkerCommand.SERVE)
 
 
 def test_per_process_counters_are_summed():
@@ -153,24 +153,24 @@ def test_row_or_counter_out_of_range_raises():
 
 
 def test_counters_continue_in_an_extension_file():
-    slots, further = ProcessTable.create(None, 4, 2), ProcessTable.create(None, 4, 3)
+    slots, extension = ProcessTable.create(None, 4, 2), ProcessTable.create(None, 4, 3)
     before = slots.counters(1)
-    slots.overflow_table = further
+    slots.overflow_table = extension
     counters = slots.counters(2)
     for column in range(5):
         counters.add(column, column + 1)
     counters.set(4, 9)
     before.add(1)
     assert slots.counter_totals() == [1, 3, 3, 4, 9]
-    assert further.counter_totals() == [3, 4, 9]
-    assert further.counters(2).get(0) == 3, "stored in the row of its process"
+    assert extension.counter_totals() == [3, 4, 9]
+    assert extension.counters(2).get(0) == 3, "stored in the row of its process"
     assert [counters.get(column) for column in (1, 3)] == [2, 4]
     for column in (2, 3):
         slots.reset_counter(column)
     assert (slots.counter_totals(), slots.column_count) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
-    further.overflow_table = ProcessTable.create(None, 4, 1)  # after one more upgrade
+    extension.overflow_table = ProcessTable.create(None, 4, 1)  # after one more upgrade
     assert slots.counter_totals() == [1, 3, 0, 0, 9, 0]
 
 
@@ -218,11 +218,11 @@ def test_crash_while_reassigning_a_gateway_row_leaves_no_stale_state():
         assert table.find_or_allocate_row(b"newer", 10) == 0
     table.set_down_reason(0, b"r" * 99)
     assert (table.down_reason(0), table.read_counter(0, CALLS_ATTEMPTED_COUNTER)) == (b"r" * 48, 0)
-    for wrong, words in (
+    for wrong, message in (
         (lambda: table.find_or_allocate_row(b"", 99), "1 to"),
         (lambda: table.read_u32(1, 0), "row"),
     ):
-        with pytest.raises(ShmError, match=words):
+        with pytest.raises(ShmError, match=message):
             wrong()
 
 
@@ -269,17 +269,22 @@ HIGHEST = 2**63 - 1
 
 def tag_state(page: SharedClusterState, tag: bytes) -> tuple[object, ...]:
     """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
-    acts = (
+    responsibilities = (
         page.is_active_for_tag(tag),
         page.is_responsible_for(tag, 3),
         page.is_responsible_for(tag, 1),
     )
-    return page.has_sharing_tag(tag), page.sharing_tag_epoch(tag), acts, page.expiry_cutoffs(tag)
+    return (
+        page.has_sharing_tag(tag),
+        page.sharing_tag_epoch(tag),
+        responsibilities,
+        page.expiry_cutoffs(tag),
+    )
 
 
 def test_sharing_tag_is_active_or_backup_per_epoch():
     """A record with no tag or an unconfigured tag is handled by the node that created it."""
-    page, changes, found = (
+    page, changes, states = (
         SharedClusterState.create(None, 3, ("vip", "trunks"), grace_s=125),
         set(),
         [],
@@ -288,18 +293,18 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
         if epoch:
             page.set_sharing_tag_state(b"vip", epoch, active)
         changes.add(page.sharing_tag_change_count())
-        found.append(tag_state(page, b"vip"))
-        assert tag_state(page, b"trunks") == found[0]
-        for none in (b"", b"gone"):
-            assert tag_state(page, none) == (False, 0, (False, True, False), (3, 125, 0))
-    assert found == [
+        states.append(tag_state(page, b"vip"))
+        assert tag_state(page, b"trunks") == states[0]
+        for unknown_tag in (b"", b"gone"):
+            assert tag_state(page, unknown_tag) == (False, 0, (False, True, False), (3, 125, 0))
+    assert states == [
         (True, 0, (False, False, False), (0, 125, 0)),
         (True, HIGHEST, (True, True, True), (3, 0, 0)),
         (True, 7, (False, False, False), (0, 125, 0)),
     ]
     assert len(changes) == 3, "each change is detectable"
-    for tag, epoch, mistake in ((b"gone", 1, "gone"), (b"vip", HIGHEST + 1, "epoch")):
-        with pytest.raises(ShmError, match=mistake):
+    for tag, epoch, error in ((b"gone", 1, "gone"), (b"vip", HIGHEST + 1, "epoch")):
+        with pytest.raises(ShmError, match=error):
             page.set_sharing_tag_state(tag, epoch, active=True)
 
 

@@ -104,12 +104,12 @@ def test_corrupt_count_does_not_underflow():
 def test_scan_over_empty_slots_is_incremental():
     table = ProfileTable.create(None, 10, 5_000)
     assert table.join(KEY, did(1), 7, 0, NOW)
-    found, cursor, parts = [], 0, 0
+    keys, cursor, parts = [], 0, 0
     while parts == 0 or cursor:
         rows, cursor = table.scan_members(cursor, 20)
-        found += rows
+        keys += rows
         parts += 1
-    assert [row[2] for row in found] == [did(1)]
+    assert [row[2] for row in keys] == [did(1)]
     assert parts == 9
 
 
@@ -186,17 +186,21 @@ def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
             table.join(key, member, 0, 0, NOW)
 
 
-def names_by_slot(names: Iterable[bytes], hash_of: Callable[[bytes], int], places: int) -> list[bytes]:
+def names_by_slot(
+    names: Iterable[bytes], hash_of: Callable[[bytes], int], slot_count: int
+) -> list[bytes]:
     """Return a name for each slot but the last, and one that probes from the first to the last."""
-    wanting = [[] for _ in range(places)]
+    wanting = [[] for _ in range(slot_count)]
     for name in names:
-        wanting[hash_of(name) % places].append(name)
+        wanting[hash_of(name) % slot_count].append(name)
     return [*(each[0] for each in wanting[:-1]), wanting[0][1]]
 
 
 def test_every_group_slot_is_usable_and_swept():
     table = ProfileTable.create(None, 10, 512)
-    keys = names_by_slot((b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256)
+    keys = names_by_slot(
+        (b"p\0%d" % number for number in range(4_000)), table.hash_profile_key, 256
+    )
     for key in keys:
         assert table.join(key, did(1), 0, 0, NOW)
         assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
@@ -224,7 +228,7 @@ def test_every_member_slot_is_usable():
     for each in dids * 2:
         assert table.join(KEY, each, hash32, 0, now, True)
     assert [*chain(*iter_batches(table.scan_members, 1))] == [
-        (place, KEY, each, hash32, now) for place, each in enumerate(dids)
+        (slot, KEY, each, hash32, now) for slot, each in enumerate(dids)
     ]
     assert not any(map(table.free_abandoned_slot, range(128))), (
         "slots of live members are not freed"
@@ -236,11 +240,11 @@ def test_every_member_slot_is_usable():
 
 def test_group_is_removed_when_its_last_peer_count_drops_to_zero():
     table = ProfileTable.create(None, 10, 10)
-    found = []
+    results = []
     for incarnation, count in ((6, 0), (6, 3), (6, 0), (1, 2)):
         assert table.store_peer_count(KEY, 2, incarnation, count, NOW + 10, NOW)
-        found.append(groups(table))
-    assert found == [[], [(KEY, 0, 3)], [], [(KEY, 0, 2)]]
+        results.append(groups(table))
+    assert results == [[], [(KEY, 0, 3)], [], [(KEY, 0, 2)]]
     for count in (4, 5):  # another peer reuses the entry
         assert table.store_peer_count(KEY, 3, 1, count, NOW + 20, NOW + 10)
     assert table.member_count(KEY, NOW + 10) == 5
@@ -261,7 +265,7 @@ OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
 @pytest.mark.parametrize("swept", [False, True])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swept):
-    before, act = OPERATIONS[operation]
+    before, action = OPERATIONS[operation]
     sizes = []
     for kill in crash_points(2):
         table = ProfileTable.create(None, 10, 10)
@@ -269,7 +273,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
             table.join(KEY, did(number), 1, 0, NOW)
         if operation == "a peer falls silent":
             table.store_peer_count(KEY, 2, 1, 4, NOW + 5, NOW)
-        kill(act, table)
+        kill(action, table)
         # The sweep completes an interrupted change even if no other process touches the group.
         if swept:
             run_sweep(table)
@@ -313,9 +317,11 @@ def test_limit_is_exact_under_a_race(limit):
     """Four concurrent processes offer ten times the limit, for each of 100 keys."""
     table, keys = ProfileTable.create(None, 1_000, 4_000), [b"trunk\0%d" % n for n in range(100)]
 
-    def contend(which: int) -> int:
+    def contend(index: int) -> int:
         return sum(
-            retry_on_lock_timeout(table.join, key, did(which << 32 | at << 16 | number), 1, limit, NOW)
+            retry_on_lock_timeout(
+                table.join, key, did(index << 32 | at << 16 | number), 1, limit, NOW
+            )
             for at, key in enumerate(keys)
             for number in range(10 * limit // 4 + 1)
         )
@@ -350,9 +356,9 @@ def test_only_changed_counts_are_reported():
     table.remove_member(b"p\0b", dialog_id(3), STARTED_AT)
     assert counts.changed_counts() == {b"p\0a": 1, b"p\0b": 0}
     assert counts.used_profile_group_count == 2
-    place = table.hash_profile_key(b"p\0a") & 255
+    slot = table.hash_profile_key(b"p\0a") & 255
     alike = next(
-        key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == place
+        key for n in range(9_999) if table.hash_profile_key(key := b"%d" % n) & 255 == slot
     )
     table.remove_member(b"p\0a", dialog_id(2), STARTED_AT)
     table.join(alike, dialog_id(2), 1, 0, STARTED_AT)
@@ -363,12 +369,12 @@ def test_only_changed_counts_are_reported():
 
 def test_changes_in_first_and_last_group_slot_are_reported():
     table, keys = ProfileTable.create(None, 16, 256), [b"p\0%d" % n for n in range(4_000)]
-    by_place = {table.hash_profile_key(key) % table.profile_entry_capacity: key for key in keys}
-    for place in (0, table.profile_entry_capacity - 1):
-        assert table.join(by_place[place], dialog_id(place), 1, 0, STARTED_AT)
+    key_by_slot = {table.hash_profile_key(key) % table.profile_entry_capacity: key for key in keys}
+    for slot in (0, table.profile_entry_capacity - 1):
+        assert table.join(key_by_slot[slot], dialog_id(slot), 1, 0, STARTED_AT)
     assert ProfileCountTracker(table).changed_counts() == {
-        by_place[0]: 1,
-        by_place[table.profile_entry_capacity - 1]: 1,
+        key_by_slot[0]: 1,
+        key_by_slot[table.profile_entry_capacity - 1]: 1,
     }
 
 
@@ -377,7 +383,7 @@ def test_reported_changes_match_a_model_under_random_operations():
     table = ProfileTable.create(None, 256, 1_024, seed=1)
     counts = ProfileCountTracker(table)
     members: dict[bytes, set[int]] = {}
-    known: dict[bytes, int] = {}
+    reported: dict[bytes, int] = {}
     for number in range(4_000):
         key = b"p\0%d" % rng.randrange(60)
         inside = members.setdefault(key, set())
@@ -387,7 +393,7 @@ def test_reported_changes_match_a_model_under_random_operations():
             assert table.join(key, dialog_id(number), 1, 0, STARTED_AT)
             inside.add(number)
         if rng.random() < 0.1:
-            known.update(counts.changed_counts())
-            assert {k: n for k, n in known.items() if n} == {
+            reported.update(counts.changed_counts())
+            assert {k: n for k, n in reported.items() if n} == {
                 k: len(inside) for k, inside in members.items() if inside
             }

@@ -77,10 +77,10 @@ def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
     put(table, *colliding_keys(table, 1), bytes(100))
     word = table.arena.u32(slabs.page_table_offset)
     assert word == 0x5A_A6_01_02, "list 1 of the second size class, as released versions write it"
-    for beside in (-4, 4 * slabs.page_count):
-        table.arena.put_u32(slabs.page_table_offset + beside, word)
-    places = (0, 408 * 160, 409 * 160, 32, page, 408 * 160 - page, slabs.page_count * page)
-    assert [slabs.slot_size(first + at) for at in places] == [160, 160, 0, 0, 0, 0, 0]
+    for invalid_offset in (-4, 4 * slabs.page_count):
+        table.arena.put_u32(slabs.page_table_offset + invalid_offset, word)
+    offsets = (0, 408 * 160, 409 * 160, 32, page, 408 * 160 - page, slabs.page_count * page)
+    assert [slabs.slot_size(first + at) for at in offsets] == [160, 160, 0, 0, 0, 0, 0]
     for damaged in (word ^ 1 << 16, 0x5A_A3_04_02, 0x5A_82_01_26):  # check, list, size
         table.arena.put_u32(slabs.page_table_offset, damaged)
         assert (slabs.slot_size(first), slabs.page_size_class(0)) == (0, -1)
@@ -99,10 +99,10 @@ def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
         assert check_table_file(copy).leaked_slots == 4, (
             "the check does not wait for a lock of a stopped server"
         )
-        found = [reclaim_leaked_slots(table, 1) for _ in range(9)]
+        reclaimed = [reclaim_leaked_slots(table, 1) for _ in range(9)]
     finally:
         end(pid)
-    assert (max(found), sum(found), check_table(table).leaked_slots) == (1, 3, 1)
+    assert (max(reclaimed), sum(reclaimed), check_table(table).leaked_slots) == (1, 3, 1)
 
 
 @pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["cycle", "beyond the file"])
@@ -152,15 +152,18 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
         released = slabs.release_empty_pages()
     finally:
         end(pid)
-    kept = (table.used_bytes - slabs.pages_offset) // layout.PAGE_BYTES
-    words = {
+    used_pages = (table.used_bytes - slabs.pages_offset) // layout.PAGE_BYTES
+    descriptors = {
         table.arena.u32(slabs.page_table_offset + 4 * page) for page in range(slabs.page_count)
     }
-    assert ({word >> 8 & 0xFF for word in words if word}, table.recovered_lock_count) == ({1}, 1)
-    assert released == slabs.page_count - kept
+    assert ({word >> 8 & 0xFF for word in descriptors if word}, table.recovered_lock_count) == (
+        {1},
+        1,
+    )
+    assert released == slabs.page_count - used_pages
     # simulate a concurrent search for a free page
     table.arena.put_u32(slabs.free_page_hint_offset, slabs.page_count)
-    assert slabs.release_empty_pages() == kept
+    assert slabs.release_empty_pages() == used_pages
     table.arena.put_u32(slabs.free_page_hint_offset, slabs.page_count)
     assert slabs.release_empty_pages() == 0
     put(table, b"alice", b"finds a page")

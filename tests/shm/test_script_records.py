@@ -24,9 +24,9 @@ CHANGES = {
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
-    act, old, new = CHANGES[change]
+    action, old, new = CHANGES[change]
     key = "new" if old is None else "k"
-    found = []
+    values = []
     for number, kill in enumerate(crash_points(8)):
         path = str(tmp_path / f"{number}.table")
         records = ScriptRecordStore.create(path, 64, seed=7)
@@ -35,15 +35,15 @@ def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
         table = ScriptTable("x", records, 60, writer)
         table.set("k", 7)
         table.set("other", b"untouched")
-        kill(act, table)
-        found.append(table.get(key))
+        kill(action, table)
+        values.append(table.get(key))
         assert table.get("other") == b"untouched"
         assert table.increment("counted") == 1
         reclaim_leaked_slots(records, 1_000_000)
         assert check_table(records).ok
         records.close()
         again = ScriptRecordStore.open_and_recover(path)
-        assert ScriptTable("x", again, 60, writer).get(key) == found[-1]
+        assert ScriptTable("x", again, 60, writer).get(key) == values[-1]
         again.close()
-    assert found == [old] * found.count(old) + [new] * found.count(new)
-    assert (found[0], found[-1]) == (old, new)
+    assert values == [old] * values.count(old) + [new] * values.count(new)
+    assert (values[0], values[-1]) == (old, new)

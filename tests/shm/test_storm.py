@@ -44,15 +44,15 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
     while True:
         number += 1
         for key in (own, source.choice(KEYS)):
-            payload, stamp = table.read_with_commit_stamp(key)
+            payload, commit_stamp = table.read_with_commit_stamp(key)
             if payload is not None:
                 parse(payload)
             if key is own:
                 assert payload is None or parse(payload)[1] < number
-            gone = key is not own and source.random() < 0.3
-            fresh = None if gone else record(writer, number, source.randrange(2000))
+            deletes = key is not own and source.random() < 0.3
+            fresh = None if deletes else record(writer, number, source.randrange(2000))
             try:
-                done = table.commit(key, stamp, fresh, number & 0xFFFF, 1)
+                done = table.commit(key, commit_stamp, fresh, number & 0xFFFF, 1)
             except LockTimeout:
                 continue
             if key is own and done:
@@ -120,10 +120,10 @@ def test_optimistic_commits_lose_no_update(make_table):
     def count() -> None:
         done = 0
         while done < 1500:
-            payload, stamp = table.read_with_commit_stamp(b"counter")
+            payload, commit_stamp = table.read_with_commit_stamp(b"counter")
             assert payload is not None
             os.sched_yield()  # let the other processes interleave
-            done += table.commit(b"counter", stamp, b"%d" % (int(payload) + 1), 0, 0)
+            done += table.commit(b"counter", commit_stamp, b"%d" % (int(payload) + 1), 0, 0)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(4)]] == [0] * 4
     assert table.read_with_commit_stamp(b"counter")[0] == b"6000"

@@ -29,14 +29,14 @@ BOOT = b"5f0c7a5e-3d52-4c8c-9a3e-0c7d1e2f3a4b"
 
 def test_record_insert_update_and_delete(table):
     """The cycle repeats; a reused slot gets a new stamp each time."""
-    stamp, stamps = 0, set()
+    commit_stamp, stamps = 0, set()
     for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 300:
-        assert table.commit(b"alice", stamp, payload, expires_at, units)
-        found, stamp = table.read_with_commit_stamp(b"alice")
-        assert (found, table.expires_at(b"alice")) == (payload, expires_at)
+        assert table.commit(b"alice", commit_stamp, payload, expires_at, units)
+        stored, commit_stamp = table.read_with_commit_stamp(b"alice")
+        assert (stored, table.expires_at(b"alice")) == (payload, expires_at)
         assert (table.count, table.gauge_total) == (payload is not None, units)
-        assert stamp == (table.last_commit_stamp if payload else 0)
-        stamps.add(stamp)
+        assert commit_stamp == (table.last_commit_stamp if payload else 0)
+        stamps.add(commit_stamp)
     assert len(stamps) == 601
     assert not table.commit(b"alice", max(stamps), b"three", 1, 1), "the record has been deleted"
     assert table.commit(b"alice", 0, None, 0, 0), "deleting a missing record succeeds"
@@ -204,17 +204,17 @@ def test_scan_step_is_short_even_over_empty_buckets(make_table):
         first,
         first,
     )
-    for found, cursor in (table.scan(2, 1), table.scan_expired(100, 2, 1)):
-        assert (found, 2 < cursor < 2_048) == ([], True)
+    for records, cursor in (table.scan(2, 1), table.scan_expired(100, 2, 1)):
+        assert (records, 2 < cursor < 2_048) == ([], True)
 
 
 def test_each_kind_of_commit_reports_its_change_ring_position(table):
     table.enable_change_log(ChangeRing.create(), 5)
-    noted = [table.last_change_ring_position]
+    positions = [table.last_change_ring_position]
     for payload in (b"one", b"two", None):
         put(table, b"alice", payload)
-        noted.append(table.last_change_ring_position)
-    assert noted == sorted({*noted})
+        positions.append(table.last_change_ring_position)
+    assert positions == sorted({*positions})
     table.set_legacy_timestamp(1 << 40)
     assert table.arena.u64(layout.KIND_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, (
         "the offset that earlier versions read"
@@ -347,7 +347,11 @@ def test_corrupt_header_is_rejected(tmp_path, offset, sentence):
 
 def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
     sizes, size = layout.compute_table_geometry(64, 600)
-    odd = (*sizes[:3], 1, *sizes[4:])  # a geometry that `compute_table_geometry` never produces
+    invalid_sizes = (
+        *sizes[:3],
+        1,
+        *sizes[4:],
+    )  # a geometry that `compute_table_geometry` never produces
     larger, _ = layout.compute_table_geometry(64, 99_000)
     for name, kind, text, geometry, sentence in (
         (
@@ -363,7 +367,7 @@ def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
             "geometry",
             b"location",
             layout.TABLE_LAYOUT_DESCRIPTION,
-            odd,
+            invalid_sizes,
             "has an inconsistent header",
         ),
     ):

@@ -61,28 +61,35 @@ class Node:
 
     def changed_records(self) -> list[tuple[bytes, bytes]]:
         """Return the dialog records that have changed since the last call."""
-        found = [row for row in self.table.scan(0, 500)[0] if self.replicated.get(row[0]) != row[1]]
-        self.replicated.update(found)
-        return found
+        changed = [
+            row for row in self.table.scan(0, 500)[0] if self.replicated.get(row[0]) != row[1]
+        ]
+        self.replicated.update(changed)
+        return changed
 
-    def merge_records(self, news: list[tuple[bytes, bytes]]) -> None:
+    def merge_records(self, records: list[tuple[bytes, bytes]]) -> None:
         """Merge dialog records replicated from the other node."""
-        for key, theirs in news:
-            ours, stamp = self.table.read_with_commit_stamp(key)
-            body = merge_peer_record(self.codec, ours, theirs, (self.world.node, 0, 0, 0))
+        for key, remote in records:
+            local, commit_stamp = self.table.read_with_commit_stamp(key)
+            body = merge_peer_record(self.codec, local, remote, (self.world.node, 0, 0, 0))
             if body is not None:
                 due, units = (
                     get_u32(body, NEXT_CHECK_TIME_OFFSET),
                     dialog_gauge_increment(body[STATE_OFFSET]),
                 )
-                assert self.table.commit(key, stamp, body, due, units)
+                assert self.table.commit(key, commit_stamp, body, due, units)
 
 
 class AnycastCalls:
     """Simulates short calls in which each datagram goes to a random node."""
 
     def __init__(
-        self, directory: Path, seed: int, lag_s: float, retransmissions: int = 0, rings_s: float = 0.0
+        self,
+        directory: Path,
+        seed: int,
+        lag_s: float,
+        retransmissions: int = 0,
+        rings_s: float = 0.0,
     ) -> None:
         self.retransmissions = retransmissions  # retransmissions of each INVITE
         # if set, all responses follow Via to the node whose INVITE came first
@@ -120,8 +127,8 @@ class AnycastCalls:
     def deliver(self, node: Node, sent: list[Sent]) -> None:
         for datagram in sent:
             phone = self.phones[datagram.message.call_id.decode().partition("-")[0], datagram.to]
-            heard = partial(self.on_phone_message, phone, parse(datagram.data), node)
-            self.call_later(self.rng.uniform(0, HOP_S), heard)
+            receive = partial(self.on_phone_message, phone, parse(datagram.data), node)
+            self.call_later(self.rng.uniform(0, HOP_S), receive)
 
     def on_phone_message(self, phone: ScriptedPhone, message: Message, node: Node) -> None:
         """Handle a message at a phone: the callee answers at once, then the caller hangs up."""
@@ -134,7 +141,9 @@ class AnycastCalls:
                     answer = partial(self.send_to, node, phone, self.answers[phone.name][1])
                     self.call_later(self.rings_s, answer)
             if self.rings_s:
-                self.send_to(self.first_node_by_phone[phone.name], phone, self.answers[phone.name][0])
+                self.send_to(
+                    self.first_node_by_phone[phone.name], phone, self.answers[phone.name][0]
+                )
             else:
                 self.send(phone, *self.answers[phone.name])
         elif message.is_request and message.method == "BYE":
@@ -176,8 +185,8 @@ def test_every_call_ends_on_both_nodes(tmp_path, lag_s):
     calls = AnycastCalls(tmp_path, 47, lag_s)
     calls.run()
     for node in calls.nodes:
-        found = [decode(*row).state for row in node.table.scan(0, 500)[0]]
-        assert found == [DialogState.DELETED] * CALLS
+        states = [decode(*row).state for row in node.table.scan(0, 500)[0]]
+        assert states == [DialogState.DELETED] * CALLS
 
 
 def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
@@ -194,14 +203,14 @@ def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
     calls = AnycastCalls(tmp_path, 47, 0.3, retransmissions=2, rings_s=40.0)
     calls.run()
     callers = [phone for (_, at), phone in calls.phones.items() if at == ALICE]
-    heard = [
+    statuses = [
         {message.status for message in caller.received if not message.is_request}
         for caller in callers
     ]
-    assert heard == [{180, 200}] * CALLS
+    assert statuses == [{180, 200}] * CALLS
     for node in calls.nodes:
-        found = [decode(*row).end_reason_text for row in node.table.scan(0, 500)[0]]
-        assert found == ["Downstream BYE"] * CALLS
+        end_reasons = [decode(*row).end_reason_text for row in node.table.scan(0, 500)[0]]
+        assert end_reasons == ["Downstream BYE"] * CALLS
 
 
 async def with_voicemail(request: Request) -> None:
@@ -215,26 +224,26 @@ async def with_voicemail(request: Request) -> None:
 
 
 @pytest.mark.parametrize(
-    ("after_s", "answers"), [(0.1, [180]), (0.1, [180, 200]), (9.0, [180, 486])]
+    ("after_s", "statuses"), [(0.1, [180]), (0.1, [180, 200]), (9.0, [180, 486])]
 )
-def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, answers):
+def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, statuses):
     """Both nodes have forwarded the INVITE, and the phone responds only to the first."""
     one, two = (Node(tmp_path / str(number), number, with_voicemail) for number in (1, 2))
     alice, bob = ScriptedPhone("call", ALICE, "alice"), ScriptedPhone("callee", BOB, "bob")
     invite = alice.request("INVITE", "sip:bob@example.com")
     for node in (one, two):
-        (called,) = node.world.deliver(invite, ALICE)
-        assert called.to == BOB
-    bob.received.append(called.message)
+        (forwarded,) = node.world.deliver(invite, ALICE)
+        assert forwarded.to == BOB
+    bob.received.append(forwarded.message)
     for node in (one, two):
         node.world.wait(after_s)
-    for status in answers:
+    for status in statuses:
         one.world.deliver(bob.reply(status, "INVITE"), BOB)
     two.merge_records(one.changed_records())
     assert two.world.wait(200) == []
     assert two.world.remaining_state() == (0, 0, 0)
     (row,) = two.table.scan(0, 500)[0]
-    assert decode(*row).state == DialogState.EARLY + answers.count(200)
+    assert decode(*row).state == DialogState.EARLY + statuses.count(200)
 
 
 class TwoPhones:
@@ -249,11 +258,11 @@ class TwoPhones:
         invite = ScriptedPhone("call", ALICE, "alice").request("INVITE", "sip:bob@example.com")
         for node in (self.one, self.two):
             node.world.deliver(self.desk.register(), DESK)
-            called = {
+            invites = {
                 datagram.to: datagram.message for datagram in node.world.deliver(invite, ALICE)
             }
-        self.bob.received.append(called[BOB])
-        self.desk.received.append(called[DESK])
+        self.bob.received.append(invites[BOB])
+        self.desk.received.append(invites[DESK])
 
     def respond(self, node: Node, phone: ScriptedPhone, *statuses: int) -> set[int]:
         """Send responses to a node, replicate, and return the caller's final statuses."""
@@ -272,14 +281,14 @@ def final_statuses(sent: list[Sent]) -> set[int]:
 
 
 @pytest.mark.parametrize(
-    ("refusal", "rings_first"),
+    ("rejection", "rings_first"),
     [((486,), True), ((486,), False), ((180, 486), True), ((180, 486), False)],
 )
-def test_branch_keeps_ringing_when_other_node_gets_rejection(tmp_path, refusal, rings_first):
+def test_branch_keeps_ringing_when_other_node_gets_rejection(tmp_path, rejection, rings_first):
     call = TwoPhones(tmp_path)
     if rings_first:
         call.respond(call.two, call.bob, 180)
-    call.respond(call.one, call.desk, *refusal)
+    call.respond(call.one, call.desk, *rejection)
     if not rings_first:
         call.respond(call.two, call.bob, 180)
     assert [final_statuses(node.world.wait(60)) for node in (call.one, call.two)] == [set(), set()]

@@ -185,8 +185,8 @@ def sides() -> Iterator[Sides]:
     with ExitStack() as stack:
 
         def make(node: StorageNode) -> tuple[Phone, Phone]:
-            made = [Phone(user, ("127.0.0.1", node.port)) for user in ("alice", "bob")]
-            alice, bob = map(stack.enter_context, made)
+            phones = [Phone(user, ("127.0.0.1", node.port)) for user in ("alice", "bob")]
+            alice, bob = map(stack.enter_context, phones)
             return alice, bob
 
         yield make

@@ -52,7 +52,7 @@ def auth_settings(url: str, more: str = "") -> tuple[str, str]:
 
 
 @pytest.fixture
-def line() -> Iterator[GuesserFactory]:
+def make_guesser() -> Iterator[GuesserFactory]:
     with ExitStack() as stack:
 
         def make(node: StorageNode, user: str) -> PasswordGuesser:
@@ -76,19 +76,19 @@ def ha1(user: str, password: str = PASSWORD) -> str:
 
 
 def test_collation_equal_or_injected_usernames_are_rejected(
-    url: str, make_node: MakeNode, line: GuesserFactory
+    url: str, make_node: MakeNode, make_guesser: GuesserFactory
 ) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     add_user(url, "J\N{LATIN SMALL LETTER U WITH DIAERESIS}rg", DOMAIN, DOMAIN, PASSWORD)
     add_user(url, "\N{MUSHROOM}", DOMAIN, DOMAIN, PASSWORD)
     node = make_node(*auth_settings(url)).start()
-    assert line(node, "alice").guess(PASSWORD, 0) == 200
+    assert make_guesser(node, "alice").guess(PASSWORD, 0) == 200
     for other in ("ALICE", "Alice", "\N{LATIN SMALL LETTER A WITH ACUTE}lice", "alic\N{MUSHROOM}"):
-        assert line(node, other).guess(PASSWORD, 0) == 401
+        assert make_guesser(node, other).guess(PASSWORD, 0) == 401
     for hostile in ("alice' OR '1'='1", "alice'; DROP TABLE subscriber; --", "a%' -- ", "alice "):
-        assert status_under_username(line(node, "alice"), hostile) == 401
-    assert status_under_username(line(node, "alice"), "alice\\' OR 1=1 -- ") == 400
-    assert line(node, "alice").guess(PASSWORD, 0) == 200
+        assert status_under_username(make_guesser(node, "alice"), hostile) == 401
+    assert status_under_username(make_guesser(node, "alice"), "alice\\' OR 1=1 -- ") == 400
+    assert make_guesser(node, "alice").guess(PASSWORD, 0) == 200
     assert node.read_statistic("sipherd:internal_errors") == 0
 
 
@@ -105,7 +105,7 @@ def status_under_username(guesser: PasswordGuesser, username: str) -> int:
 
 
 def test_malformed_ha1_columns_authenticate_no_one(
-    url: str, engine: Engine, make_node: MakeNode, line: GuesserFactory
+    url: str, engine: Engine, make_node: MakeNode, make_guesser: GuesserFactory
 ) -> None:
     """The HA1 is empty, truncated, zeros or not a hash; only padding and case are tolerated."""
     right = ha1("padded")
@@ -114,15 +114,15 @@ def test_malformed_ha1_columns_authenticate_no_one(
     for user, column in rows.items():
         insert(engine, "subscriber", username=user, domain=DOMAIN, password="", ha1=column)
     node = make_node(*auth_settings(url)).start()
-    let_in = [user for user in rows if line(node, user).guess(PASSWORD, 0) == 200]
+    let_in = [user for user in rows if make_guesser(node, user).guess(PASSWORD, 0) == 200]
     assert let_in == ["padded", "upper"], "whitespace around a hash, and its case, are ignored"
     for user in rows:
-        assert line(node, user).guess("", 0) == 401
-        assert line(node, user).guess(rows[user], 0) == 401
+        assert make_guesser(node, user).guess("", 0) == 401
+        assert make_guesser(node, user).guess(rows[user], 0) == 401
 
 
 def test_nullable_latin1_subscriber_table_is_handled(
-    tmp_path: Path, mariadb: MariaDb, make_node: MakeNode, line: GuesserFactory
+    tmp_path: Path, mariadb: MariaDb, make_node: MakeNode, make_guesser: GuesserFactory
 ) -> None:
     """A custom latin1 table with plaintext passwords and NULLs where OpenSIPS allows none."""
     url = mariadb.url("odd")
@@ -136,13 +136,13 @@ def test_nullable_latin1_subscriber_table_is_handled(
         "odd",
     )
     node = make_node(*auth_settings(url, "calculate_ha1 = true\n")).start()
-    assert line(node, "long").guess("x" * 25, 0) == 200
+    assert make_guesser(node, "long").guess("x" * 25, 0) == 200
     for user, password in (("nulls", ""), ("nulls", "None"), ("empty", ""), ("long", "x" * 26)):
-        assert line(node, user).guess(password, 0) == 401
+        assert make_guesser(node, user).guess(password, 0) == 401
     # characters outside latin1
-    for stranger in ("\N{MUSHROOM}", "\N{CYRILLIC CAPITAL LETTER ZHE}"):
-        assert line(node, stranger).guess("x", 0) == 401
-    assert line(node, "nobody").guess("x", 0) == 401, "the database is not marked as down"
+    for username in ("\N{MUSHROOM}", "\N{CYRILLIC CAPITAL LETTER ZHE}"):
+        assert make_guesser(node, username).guess("x", 0) == 401
+    assert make_guesser(node, "nobody").guess("x", 0) == 401, "the database is not marked as down"
     assert "query refused" not in node.log
 
 
@@ -150,7 +150,7 @@ def test_nullable_latin1_subscriber_table_is_handled(
 
 
 def test_cached_users_authenticate_during_mariadb_outage(
-    mariadb: MariaDb, make_node: MakeNode, line: GuesserFactory
+    mariadb: MariaDb, make_node: MakeNode, make_guesser: GuesserFactory
 ) -> None:
     url = mariadb.url("users")
     create_tables(url)
@@ -158,21 +158,21 @@ def test_cached_users_authenticate_during_mariadb_outage(
         add_user(url, user, DOMAIN, DOMAIN, PASSWORD)
     cache = "cache_ttl = 1\nstale_seconds = 600\nnegative_ttl = 1\n"
     node = make_node(*auth_settings(url, cache)).start()
-    known = line(node, "alice")
-    assert known.guess(PASSWORD, 0) == 200
+    cached_user = make_guesser(node, "alice")
+    assert cached_user.guess(PASSWORD, 0) == 200
     for number in (signal.SIGSTOP, signal.SIGKILL):
         mariadb.signal(number)
         # The first query detects the outage, and after that cached users do not wait.
-        assert wait_for(lambda: line(node, f"zoe{time.time_ns()}").guess("x", 0) == 503)
-        assert known.guess(PASSWORD, 0) == 200
-        waits, asked = (
+        assert wait_for(lambda: make_guesser(node, f"zoe{time.time_ns()}").guess("x", 0) == 503)
+        assert cached_user.guess(PASSWORD, 0) == 200
+        waits, fetches = (
             node.read_statistic("sipherd:auth_waits"),
             node.read_statistic("sipherd:auth_fetches"),
         )
 
-        def goes_on_asking(asked: int = asked) -> bool:
-            assert known.guess(PASSWORD, 0) == 200
-            return node.read_statistic("sipherd:auth_fetches") > asked
+        def goes_on_asking(fetches: int = fetches) -> bool:
+            assert cached_user.guess(PASSWORD, 0) == 200
+            return node.read_statistic("sipherd:auth_fetches") > fetches
 
         wait_for(goes_on_asking)  # once the cache entry has expired
         assert node.read_statistic("sipherd:auth_waits") == waits, (
@@ -182,36 +182,36 @@ def test_cached_users_authenticate_during_mariadb_outage(
             mariadb.signal(signal.SIGCONT)
         else:
             mariadb.resume_or_restart()
-        wait_for(lambda: line(node, "bob").guess(PASSWORD, 0) == 200, 25)
-        assert line(node, "alice").guess("wrong", 0) == 401
-        wait_for(lambda: known.guess(PASSWORD, 0) == 200)
+        wait_for(lambda: make_guesser(node, "bob").guess(PASSWORD, 0) == 200, 25)
+        assert make_guesser(node, "alice").guess("wrong", 0) == 401
+        wait_for(lambda: cached_user.guess(PASSWORD, 0) == 200)
     assert node.read_statistic("sipherd:internal_errors") == 0
 
 
 @only_on("mariadb")
 def test_replay_is_rejected_after_restart_and_crash(
-    url: str, make_node: MakeNode, line: GuesserFactory
+    url: str, make_node: MakeNode, make_guesser: GuesserFactory
 ) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     node = make_node(*auth_settings(url)).start()
-    alice = line(node, "alice")
+    alice = make_guesser(node, "alice")
     assert alice.guess(PASSWORD, 0) == 200
     captured = alice.last_authorization
     for end in (node.stop, node.kill):
         end()
         node.start()
-        thieves = [line(node, "alice") for _ in range(6)]  # Call-IDs of both workers
+        thieves = [make_guesser(node, "alice") for _ in range(6)]  # Call-IDs of both workers
         assert [thief.send_credentials(captured) for thief in thieves] == [401] * 6
         assert "stale=true" in thieves[0].last_response.get("www-authenticate")
     (node.directory / "var" / "nonces.table").unlink()
     node.kill()
     node.start()
-    assert line(node, "alice").send_credentials(captured) == 401
+    assert make_guesser(node, "alice").send_credentials(captured) == 401
 
 
 @only_on("sqlite")
 def test_nonce_is_valid_on_server_with_same_secret(
-    url: str, make_node: MakeNode, line: GuesserFactory
+    url: str, make_node: MakeNode, make_guesser: GuesserFactory
 ) -> None:
     """Each server tracks nonce counts itself, so it detects only its own replays."""
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
@@ -220,7 +220,7 @@ def test_nonce_is_valid_on_server_with_same_secret(
         written = node.config_path.read_text()
         node.config_path.write_text(written.replace("[node]", f'[node]\nsecret = "{secret}"', 1))
         node.start()
-    one, sibling, stranger = (line(node, "alice") for node in nodes)
+    one, sibling, unrelated = (make_guesser(node, "alice") for node in nodes)
     assert one.guess(PASSWORD, 0) == 200
     first = one.last_authorization
     sibling.credentials = copy(one.credentials)
@@ -237,10 +237,12 @@ def test_nonce_is_valid_on_server_with_same_secret(
         "a replay on another server is not detected, as docs/cluster.md says"
     )
     assert sibling.send_credentials(first) == 401
-    assert stranger.send_credentials(first) == 401, "a server with another secret rejects the nonce"
-    assert "stale" not in stranger.last_response.get("www-authenticate")
-    assert stranger.guess(PASSWORD, 0) == 200
-    assert stranger.guess("wrong", 0) == 401
+    assert unrelated.send_credentials(first) == 401, (
+        "a server with another secret rejects the nonce"
+    )
+    assert "stale" not in unrelated.last_response.get("www-authenticate")
+    assert unrelated.guess(PASSWORD, 0) == 200
+    assert unrelated.guess("wrong", 0) == 401
 
 
 # -- lists, without [auth] ------------------------------------------------------------------------
@@ -294,8 +296,8 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
     node = make_node(f'urls = ["{url}"]\nwait_seconds = 1.0').start()
     wait_for(lambda: node.ctl("domain_dump")["Domains"])
     mariadb.signal(signal.SIGKILL)
-    answer = send_command(node.directory / "var", "domain_reload", {})
-    assert "The table was not reloaded" in answer["error"]["message"]
+    response = send_command(node.directory / "var", "domain_reload", {})
+    assert "The table was not reloaded" in response["error"]["message"]
     assert [each["name"] for each in node.ctl("domain_dump")["Domains"]] == ["example.net"]
     node.stop()
     node.start()
@@ -303,11 +305,13 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
 
 
 @only_on("postgresql")
-def test_password_guesser_is_banned(url: str, make_node: MakeNode, line: GuesserFactory) -> None:
+def test_password_guesser_is_banned(
+    url: str, make_node: MakeNode, make_guesser: GuesserFactory
+) -> None:
     add_user(url, "alice", DOMAIN, DOMAIN, PASSWORD)
     storage, auth = auth_settings(url)
     node = make_node(storage, f"{auth}[flood]\nwrong_passwords = 20\n").start()
-    intruder = line(node, "alice")
+    intruder = make_guesser(node, "alice")
     assert [intruder.guess(f"guess-{number}", number) for number in range(20)] == [401] * 20
     assert node.ctl("pike_list") == {"IPs": ["127.0.0.1"]}
     wait_for(lambda: "source banned" in node.log)
@@ -335,7 +339,7 @@ async def on_request(request):
 
 @only_on("sqlite")
 def test_policy_find_password_is_used_for_authentication(
-    url: str, engine: Engine, make_node: MakeNode, line: GuesserFactory
+    url: str, engine: Engine, make_node: MakeNode, make_guesser: GuesserFactory
 ) -> None:
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE sipusers (name VARCHAR(20), secret VARCHAR(20))"))
@@ -344,9 +348,9 @@ def test_policy_find_password_is_used_for_authentication(
     node = make_node(storage, f'{auth}[tables.passwords]\n[routing]\nscript = "policy.py"\n')
     (node.directory / "policy.py").write_text(FIND_PASSWORD_POLICY)
     node.start()
-    assert line(node, "alice").guess(PASSWORD, 0) == 200
-    assert line(node, "alice").guess("guess", 0) == 401
-    assert line(node, "bob").guess(PASSWORD, 0) == 401
+    assert make_guesser(node, "alice").guess(PASSWORD, 0) == 200
+    assert make_guesser(node, "alice").guess("guess", 0) == 401
+    assert make_guesser(node, "bob").guess(PASSWORD, 0) == 401
     assert node.ctl("table_set", "passwords", "carol", "another") == "OK"
-    assert line(node, "carol").guess("another", 0) == 200
+    assert make_guesser(node, "carol").guess("another", 0) == 200
     assert node.read_statistic("sipherd:policy_errors") == 0

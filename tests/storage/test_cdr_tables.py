@@ -67,8 +67,8 @@ def test_ended_calls_are_in_the_tables(
     assert (up["callid"], up["from_tag"], up["to_tag"]) == (call.call_id, "c1", "tbob")
     assert up["caller"] == "sip:alice@example.co"
     assert 0 <= int(str(up["duration"])) <= 5
-    began = datetime.fromisoformat(str(up["created"]))
-    assert abs((datetime.now() - began).total_seconds()) < 60
+    created_at = datetime.fromisoformat(str(up["created"]))
+    assert abs((datetime.now() - created_at).total_seconds()) < 60
     (missed,) = rows("SELECT * FROM missed_calls")
     assert (missed["sip_code"], missed["sip_reason"]) == ("486", "Busy Here")
     node.kill()
@@ -116,13 +116,13 @@ def test_read_position_follows_rotated_and_truncated_files(tmp_path: Path) -> No
     old, new = tmp_path / "cdr.1", tmp_path / "cdr"
     assert CdrFileReader(file).read_after(None) == ([], None)
     old.write_text('{"did": "a"}\nno\n7\n{ }\n{"did": "b"}\n{"did": "half')
-    found, place = CdrFileReader(file).read_after(None)
-    assert ([each["did"] for each in found], place) == (["a", "b"], CdrFilePosition("a", 35))
-    assert CdrFileReader(file).read_after(place) == ([], place)
+    cdrs, position = CdrFileReader(file).read_after(None)
+    assert ([each["did"] for each in cdrs], position) == (["a", "b"], CdrFilePosition("a", 35))
+    assert CdrFileReader(file).read_after(position) == ([], position)
     (tmp_path / "cdr.2.gz").write_bytes(b"\x1f\x8b")
     new.write_text('{"did": "half"}\n')
-    found, place = CdrFileReader(file).read_after(place)
-    assert ([each["did"] for each in found], place) == (["half"], CdrFilePosition("half", 16))
+    cdrs, position = CdrFileReader(file).read_after(position)
+    assert ([each["did"] for each in cdrs], position) == (["half"], CdrFilePosition("half", 16))
     assert CdrFileReader(file).read_after(CdrFilePosition("gone", 99))[1] == CdrFilePosition(
         "a", 35
     )
@@ -132,15 +132,15 @@ def test_reader_continues_in_a_file_that_was_compressed_meanwhile(tmp_path: Path
     lines = [b'{"did": "%d"}\n' % number for number in range(1_300)]
     reader = CdrFileReader(tmp_path / "cdr")
     reader.path.write_bytes(b"".join(lines[:2]))
-    found, position = reader.read_after(None)
+    cdrs, position = reader.read_after(None)
     reader.path.unlink()
     (tmp_path / "cdr.2.gz").write_bytes(gzip.compress(b"".join(lines[:-1])))
     os.utime(tmp_path / "cdr.2.gz", (1, 1))
     (tmp_path / "cdr.1").write_bytes(lines[-1])
     for _ in range(5):
         batch, position = reader.read_after(position)
-        found += batch
-    assert [each["did"] for each in found] == [str(number) for number in range(1_300)]
+        cdrs += batch
+    assert [each["did"] for each in cdrs] == [str(number) for number in range(1_300)]
 
 
 def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
@@ -148,8 +148,8 @@ def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
         (tmp_path / f"cdr.{number}").write_text(f'{{"did": "{number}"}}\n')
         # logrotate numbering: higher is older
         os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))
-    found, _ = CdrFileReader(tmp_path / "cdr").read_after(None)
-    assert [each["did"] for each in found] == ["2"]
+    cdrs, _ = CdrFileReader(tmp_path / "cdr").read_after(None)
+    assert [each["did"] for each in cdrs] == ["2"]
 
 
 def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch):
@@ -162,9 +162,9 @@ def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch)
     (tmp_path / "cdr.d").mkdir(), (tmp_path / "cdr.link").symlink_to("gone")
     tmp_path.chmod(0o755)
     monkeypatch.chdir(tmp_path)
-    place, calls = None, ""
+    position, calls = None, ""
     for _ in range(5):
         with without_root_privileges():
-            found, place = CdrFileReader(Path("cdr")).read_after(place)
-        calls += "".join(each["did"] for each in found)
+            cdrs, position = CdrFileReader(Path("cdr")).read_after(position)
+        calls += "".join(each["did"] for each in cdrs)
     assert calls == "abcde"

@@ -90,7 +90,9 @@ def test_heartbeat_is_updated_for_each_statement(address, log):
     """Otherwise the supervisor would mistake many slow statements for a hang."""
     signs: list[None] = []
     database = Database(address, cast(Log, log), heartbeat=lambda: signs.append(None))
-    database.run_in_transaction(lambda connection: [connection.execute(SELECT_ONE) for _ in range(3)])
+    database.run_in_transaction(
+        lambda connection: [connection.execute(SELECT_ONE) for _ in range(3)]
+    )
     assert len(signs) >= 4
     database.close()
 
@@ -164,12 +166,12 @@ def test_session_limits_apply_and_trigger_clears_stale_hashes(sql_server, log):
     assert create_tables(url) == []
     add_user(url, "bob", "example.com", "example.com", "first")
     database = Database(url, log)
-    asked, limits = LIMITS[database.engine.dialect.name]
+    query, limits = LIMITS[database.engine.dialect.name]
     hashes = text("SELECT length(ha1_sha256), length(ha1_sha512t256), ha1b FROM subscriber")
 
     def change(connection: Connection, columns: str) -> object:
         database.set_query_limits(connection, 2.5, 7)
-        assert connection.execute(text(asked)).one() == limits
+        assert connection.execute(text(query)).one() == limits
         connection.execute(text(f"UPDATE subscriber SET {columns}"))
         return connection.execute(hashes).one()
 

@@ -34,27 +34,32 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
     create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}\nwait_seconds = 1.0').start()
     chance = random.Random(7)
-    promised: set[str] = set()
-    for death in range(KILL_COUNT):
+    confirmed: set[str] = set()
+    for kill_number in range(KILL_COUNT):
         phone = make_phone(node)
         for number in range(60):
-            phone.send(build_register(f"d{death}n{number}", phone.port))
+            phone.send(build_register(f"d{kill_number}n{number}", phone.port))
         for _ in range(chance.randrange(5, 40)):  # kill in the middle of the burst
-            promised |= confirmed_users(phone.receive_final_response())
-        if death % 2:
+            confirmed |= confirmed_users(phone.receive_final_response())
+        if kill_number % 2:
             node.kill()
         else:
             sql_server.signal(signal.SIGKILL)
         while (data := phone.receive_raw(0.3)) is not None:
-            promised |= confirmed_users(Packet(data))
-        if death % 2:
+            confirmed |= confirmed_users(Packet(data))
+        if kill_number % 2:
             node.start()
         else:
             sql_server.start()
-        assert promised <= usernames(url)
+        assert confirmed <= usernames(url)
         again = make_phone(node)
-        wait_for(lambda death=death, again=again: again.try_register(f"after{death}") == 200, 20)
-    assert len(promised) > KILL_COUNT * 3
+        wait_for(
+            lambda kill_number=kill_number, again=again: (
+                again.try_register(f"after{kill_number}") == 200
+            ),
+            20,
+        )
+    assert len(confirmed) > KILL_COUNT * 3
 
 
 def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
@@ -96,9 +101,9 @@ def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node
     password = make_url(url).password
     assert isinstance(password, str)
     assert "***" in state["url"]
-    for told in (node.log, str(node.ctl("db_status")), str(node.ctl("db_get"))):
-        assert password not in told
-        assert "s3cret" not in told
+    for output in (node.log, str(node.ctl("db_status")), str(node.ctl("db_get"))):
+        assert password not in output
+        assert "s3cret" not in output
 
 
 def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
@@ -118,8 +123,8 @@ def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
         statuses.append(phone.try_register(f"u{len(statuses)}"))
     assert statuses[0] == 200
     assert statuses[-1] == 503
-    promised = {f"u{number}" for number, status in enumerate(statuses) if status == 200}
-    assert promised <= usernames(url)
+    confirmed = {f"u{number}" for number, status in enumerate(statuses) if status == 200}
+    assert confirmed <= usernames(url)
     mariadb.sql("ALTER TABLE location ENGINE = InnoDB", "full")
     wait_for(lambda: usernames(url) == {f"u{n}" for n in range(len(statuses))}, 30)
 
@@ -148,7 +153,9 @@ def test_parallel_mode_writes_both_databases_and_catches_up(
     first, second = mariadb.url("left"), f"sqlite:///{tmp_path}/right.db"
     create_tables(first)
     create_tables(second)
-    node = make_node(f'urls = ["{first}", "{second}"]\n{WRITE_THROUGH}\npolicy = "parallel"').start()
+    node = make_node(
+        f'urls = ["{first}", "{second}"]\n{WRITE_THROUGH}\npolicy = "parallel"'
+    ).start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     assert usernames(first) == usernames(second) == {"alice"}
@@ -181,12 +188,12 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
     for user in users:
         agent = "\N{MUSHROOM}" if user == "carol" else "x"
         phone.send(build_register(user, phone.port, agent=agent))
-    answers = {
+    statuses = {
         each.get("call-id"): each.status
         for each in (phone.receive_final_response() for _ in range(5))
     }
-    assert {user for user in users if answers[f"call-{user}"] == 200} == {"alice", "bob", "carol"}
-    assert {answers["call-poison"], answers["call-barred"]} == {500}
+    assert {user for user in users if statuses[f"call-{user}"] == 200} == {"alice", "bob", "carol"}
+    assert {statuses["call-poison"], statuses["call-barred"]} == {500}
     assert usernames(url) == {"alice", "bob", "carol"}
     wait_for(lambda: node.log.count("row refused") >= 2)
     assert node.log.count("row refused") == 2

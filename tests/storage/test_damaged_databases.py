@@ -22,7 +22,9 @@ from workers.control.client import send_command
 from workers.storage.setup import create_tables, upgrade_tables
 
 WRITE_THROUGH = 'mode = "single-instance-sql-write-through"\nwait_seconds = 0.3'
-LONG_WRITE_TIMEOUT = WRITE_THROUGH.replace("0.3", "15")  # for tests whose first response must be a 200
+LONG_WRITE_TIMEOUT = WRITE_THROUGH.replace(
+    "0.3", "15"
+)  # for tests whose first response must be a 200
 
 
 @pytest.fixture
@@ -46,8 +48,8 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
     assert phone.try_register("bob") == 503, "no 200, because the binding was not stored"
     assert node.is_registered("bob")
     wait_for(lambda: node.ctl("db_status")["databases"][0]["state"] == "down")
-    answer = send_command(node.directory / "var", "ul_sync", {})
-    assert "No database is available" in answer["error"]["message"]
+    response = send_command(node.directory / "var", "ul_sync", {})
+    assert "No database is available" in response["error"]["message"]
     if "RENAME" in damage:
         sql("ALTER TABLE elsewhere RENAME TO location")
     else:
@@ -58,7 +60,9 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
 
 
 def test_bindings_are_written_without_dialog_table(url, sql, rows, make_node, make_phone, sides):
-    node = make_node(f'urls = ["{url}"]\n{LONG_WRITE_TIMEOUT}', SETTINGS.format(mode="realtime", more=""))
+    node = make_node(
+        f'urls = ["{url}"]\n{LONG_WRITE_TIMEOUT}', SETTINGS.format(mode="realtime", more="")
+    )
     (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)
@@ -82,8 +86,10 @@ def test_read_only_database_causes_503_until_writable(mariadb, make_node, make_p
     node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
-    who = f"'{USER}'@'127.0.0.1'"
-    mariadb.sql(f"REVOKE ALL ON *.* FROM {who}; GRANT SELECT ON *.* TO {who}; KILL USER {USER}")
+    account = f"'{USER}'@'127.0.0.1'"
+    mariadb.sql(
+        f"REVOKE ALL ON *.* FROM {account}; GRANT SELECT ON *.* TO {account}; KILL USER {USER}"
+    )
     assert phone.try_register("bob") == 503
     mariadb.create_user()
     wait_for(lambda: phone.try_register("carol") == 200, 30)
@@ -159,24 +165,26 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
 
 
 def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_phone, sides):
-    node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}', SETTINGS.format(mode="realtime", more=""))
+    node = make_node(
+        f'urls = ["{url}"]\n{WRITE_THROUGH}', SETTINGS.format(mode="realtime", more="")
+    )
     (node.directory / "policy.py").write_text(POLICY)
     node.start()
     one, other = sides(node)
     phone = make_phone(node)
     chance = random.Random(3)
-    calls, promised = [], set()
+    calls, confirmed = [], set()
     for number in range(5):
         calls.append(Call(one, other, number))
         for user in range(20):
             phone.send(build_register(f"n{number}u{user}", phone.port))
         for _ in range(chance.randrange(20)):
-            promised |= confirmed_users(phone.receive_final_response())
+            confirmed |= confirmed_users(phone.receive_final_response())
         if number % 2:
             calls.pop(0).hang_up(other)
         before = node.storage_pid()
         os.kill(before, signal.SIGKILL)
-        assert promised <= {str(row["username"]) for row in rows("SELECT username FROM location")}
+        assert confirmed <= {str(row["username"]) for row in rows("SELECT username FROM location")}
         wait_for(lambda before=before: node.storage_pid() not in {0, before})  # type: ignore[misc]
     up = {call.call_id for call in calls}
     wait_for(lambda: {row["callid"] for row in rows("SELECT * FROM dialog")} == up, 20)

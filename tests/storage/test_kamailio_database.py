@@ -340,7 +340,7 @@ def test_uacreg_rows_register_at_the_carrier(kamailio_url, make_node):
         )
         settings = '[gateways.trunks]\ntable = "registrant"\nprobe = 0'
         node = make_node(f'urls = ["{kamailio_url}"]', settings).start()
-        register = carrier.receive_matching(lambda got: got.method == "REGISTER", 20)
+        register = carrier.receive_matching(lambda packet: packet.method == "REGISTER", 20)
     assert (register.uri, register.get("to"), register.get("contact"), register.get("expires")) == (
         "sip:carrier.example",
         "<sip:4930@carrier.example>",

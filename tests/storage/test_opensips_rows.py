@@ -51,9 +51,9 @@ class Database:
     def row(self, table: str, where: str) -> dict[str, object]:
         engine = make_engine(make_url(self.url))
         with engine.connect() as connection:
-            found = connection.exec_driver_sql(f"SELECT * FROM {table} WHERE {where}").one()
+            result = connection.exec_driver_sql(f"SELECT * FROM {table} WHERE {where}").one()
         engine.dispose()
-        return dict(found._mapping)
+        return dict(result._mapping)
 
 
 @pytest.fixture
@@ -74,13 +74,13 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     before = database.row("dialog", "callid = 'answered@example.com'")
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
-    shown = node.ctl("dlg_list_ctx", callid="answered@example.com")["Dialog"]
-    values = {name: value for each in shown["context"]["values"] for name, value in each.items()}
+    dialog = node.ctl("dlg_list_ctx", callid="answered@example.com")["Dialog"]
+    values = {name: value for each in dialog["context"]["values"] for name, value in each.items()}
     assert values == {"units": "42", "customer": "gold|#1\\x"}
-    assert shown["context"]["profiles"] == [{"all": ""}, {"caller": "alice"}]
+    assert dialog["context"]["profiles"] == [{"all": ""}, {"caller": "alice"}]
     assert node.ctl("profile_get_size", profile="caller")["Profile"]["count"] == 2
 
-    def ask(sender: Phone, method: str, cseq: int, did: str) -> int:
+    def send_in_dialog(sender: Phone, method: str, cseq: int, did: str) -> int:
         """Send an in-dialog request and return the response status."""
         ends = [f"<sip:{user}@example.com>;tag=answered-{user[0]}" for user in ("alice", "bob")]
         receiver = callee if sender is caller else caller
@@ -95,9 +95,11 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
         return sender.receive_final_response().status
 
     did = "ca7.b156abf5"
-    assert shown["ID"] == did
-    assert ask(caller, "BYE", 101, "ca7.b156abf6") == 404, "the dialog ID of another call"
-    assert ask(caller, "UPDATE", 101, did) == 200
+    assert dialog["ID"] == did
+    assert send_in_dialog(caller, "BYE", 101, "ca7.b156abf6") == 404, (
+        "the dialog ID of another call"
+    )
+    assert send_in_dialog(caller, "UPDATE", 101, did) == 200
     expected = {**before, "callee_cseq": "101", "flags": int(str(before["flags"])) & ~(1 << 8)}
     wait_for(lambda: database.row("dialog", f"dlg_id = {before['dlg_id']}")["callee_cseq"] == "101")
     after = database.row("dialog", f"dlg_id = {before['dlg_id']}")
@@ -110,7 +112,7 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     assert kinds[b"units"] == (b"2", b"42")
     assert kinds[b"customer"] == (b"1", b"gold|#1\\x")
     assert kinds[b"Cct"] == kinds[b"cct"] == (b"1", b"")
-    assert ask(callee, "BYE", 7, did) == 200
+    assert send_in_dialog(callee, "BYE", 7, did) == 200
     wait_for(
         lambda: "answered@" not in database.server.sql("SELECT callid FROM dialog", database.name)
     )
@@ -122,8 +124,8 @@ def test_opensips_only_columns_are_preserved(database, make_node, make_phone):
     database.server.sql(f"UPDATE location SET {more} WHERE {bob}", database.name)
     node = make_node(f'urls = ["{database.url}"]\n{WRITE_THROUGH}')
     phone = make_phone(node)
-    here = f"contact = 'sip:bob@{phone.address}'"
-    database.server.sql(f"UPDATE location SET {here} WHERE {bob}", database.name)
+    condition = f"contact = 'sip:bob@{phone.address}'"
+    database.server.sql(f"UPDATE location SET {condition} WHERE {bob}", database.name)
     before = database.row("location", bob)
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
@@ -204,8 +206,10 @@ def test_row_deleted_while_stopped_stays_deleted(database, make_node, make_phone
         assert phone.try_register(user) == 200
     for is_restored in (False, True):
         assert node.stop() == 0
-        gone = "ben" if is_restored else "ann"
-        database.server.sql(f"DELETE FROM location WHERE username = '{gone}'", database.name)
+        removed_user = "ben" if is_restored else "ann"
+        database.server.sql(
+            f"DELETE FROM location WHERE username = '{removed_user}'", database.name
+        )
         if is_restored:  # simulates restoring an old backup
             database.server.sql("DELETE FROM sipherd_removed", database.name)
         node.start()
@@ -276,7 +280,9 @@ def opensips_url(empty_url: str) -> str:
             )
         )
         connection.execute(text("INSERT INTO version VALUES ('location', 1013)"))
-        connection.execute(text(f"CREATE TABLE location ({COLUMNS.format(**TYPES_BY_DATABASE[kind])})"))
+        connection.execute(
+            text(f"CREATE TABLE location ({COLUMNS.format(**TYPES_BY_DATABASE[kind])})")
+        )
         for row in ROWS:
             names = ", ".join(row)
             marks = ", ".join(f":{name}" for name in row)
@@ -288,8 +294,8 @@ def opensips_url(empty_url: str) -> str:
 def contents(url: str) -> list[tuple[object, ...]]:
     engine = make_engine(make_url(url))
     with engine.connect() as connection:
-        found = connection.execute(text("SELECT * FROM location ORDER BY contact_id"))
-        return [tuple(row) for row in found]
+        result = connection.execute(text("SELECT * FROM location ORDER BY contact_id"))
+        return [tuple(row) for row in result]
 
 
 def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
@@ -298,23 +304,31 @@ def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
     node = make_node(f'urls = ["{opensips_url}"]\n{mode}').start()
     wait_for(lambda: node.ctl("db_status")["databases"][0]["current"])
     dump = node.ctl("ul_dump")["Domains"][0]["AORs"]
-    shown = {each["AOR"].partition("@")[0]: each["Contacts"] for each in dump}
-    assert set(shown) == {"plain", "nulls", "forever", "quo'te", "\N{MUSHROOM}", "two", "big"}
+    contacts_by_user = {each["AOR"].partition("@")[0]: each["Contacts"] for each in dump}
+    assert set(contacts_by_user) == {
+        "plain",
+        "nulls",
+        "forever",
+        "quo'te",
+        "\N{MUSHROOM}",
+        "two",
+        "big",
+    }
     assert {each["AOR"].partition("@")[2] for each in dump} == {"example.com"}
-    (plain,) = shown["plain"]
+    (plain,) = contacts_by_user["plain"]
     assert plain["Contact"] == "sip:plain@192.0.2.1:5060"
     assert (plain["Q"], plain["Methods"], plain["Cseq"]) == ("0.5", 5951, 7)
     assert (plain["Callid"], plain["Cflags"]) == ("a@b", "NAT")
     assert plain["Received"] == "sip:203.0.113.5:1024"
     assert plain["Socket"] == "udp:192.0.2.9:5060"
-    assert shown["forever"][0]["Expires"] == "permanent"
-    assert shown["forever"][0]["Q"] == ""
-    assert shown["nulls"][0]["Methods"] == 0xFFFF_FFFF
-    assert shown["quo'te"][0]["User-agent"] == ROWS[4]["user_agent"]
-    assert shown["\N{MUSHROOM}"][0]["User-agent"] == ROWS[5]["user_agent"]
-    assert len(shown["two"]) == 2
-    assert shown["two"][1]["SIP_instance"] == "<urn:uuid:1>"
-    assert shown["big"][0]["Contact"] == ROWS[8]["contact"]
+    assert contacts_by_user["forever"][0]["Expires"] == "permanent"
+    assert contacts_by_user["forever"][0]["Q"] == ""
+    assert contacts_by_user["nulls"][0]["Methods"] == 0xFFFF_FFFF
+    assert contacts_by_user["quo'te"][0]["User-agent"] == ROWS[4]["user_agent"]
+    assert contacts_by_user["\N{MUSHROOM}"][0]["User-agent"] == ROWS[5]["user_agent"]
+    assert len(contacts_by_user["two"]) == 2
+    assert contacts_by_user["two"][1]["SIP_instance"] == "<urn:uuid:1>"
+    assert contacts_by_user["big"][0]["Contact"] == ROWS[8]["contact"]
     after = contents(opensips_url)
     assert [row for row in before if row[1] != "past"] == after, "only the expired row was deleted"
 

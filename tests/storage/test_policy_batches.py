@@ -81,13 +81,13 @@ def test_a_result_that_is_too_large_does_not_reach_the_next_execution(url, run_b
     sizes = [1, MAX_SQL_RESULT_BYTES + 1, 2, 3, MAX_SQL_RESULT_BYTES + 1]
     large = QueryStatus.TOO_LARGE
     for _ in range(2):
-        found = run_batch([url], "SELECT repeat(chr(120), :v) AS v", sizes)
-        assert found == [b"x", large, b"xx", b"xxx", large]
+        results = run_batch([url], "SELECT repeat(chr(120), :v) AS v", sizes)
+        assert results == [b"x", large, b"xx", b"xxx", large]
 
 
 def test_a_value_that_the_driver_rejects_fails_only_its_execution(mariadb, run_batch):
-    found = run_batch([mariadb.url("batches")], "SELECT :v", [1, float("nan"), 3])
-    assert found == [b"1", FAILED, b"3"]
+    results = run_batch([mariadb.url("batches")], "SELECT :v", [1, float("nan"), 3])
+    assert results == [b"1", FAILED, b"3"]
 
 
 def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
@@ -99,8 +99,8 @@ def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
 
 def test_a_batch_ends_at_its_time_limit_and_the_connection_recovers(mariadb, run_batch):
     urls = [mariadb.url("batches")]
-    found = run_batch(urls, "SELECT sleep(:v)", [0.15] * MAX_JOBS_PER_BATCH, 0.2)
-    assert found[2:] == [QueryStatus.TOO_LATE] * (MAX_JOBS_PER_BATCH - 2)
+    results = run_batch(urls, "SELECT sleep(:v)", [0.15] * MAX_JOBS_PER_BATCH, 0.2)
+    assert results[2:] == [QueryStatus.TOO_LATE] * (MAX_JOBS_PER_BATCH - 2)
     assert run_batch(urls, "SELECT :v", [7, 8]) == [b"7", b"8"]
 
 

@@ -84,7 +84,7 @@ def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone)
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
     policy(node, url)
     phone = make_phone(node.start())
-    for user, answer in (
+    for user, expected in (
         ("gateway.7", "1 192.0.2.7 7"),
         ("gateway.none", "1 NULL 0"),
         ("gateway.700", "0 "),
@@ -93,7 +93,7 @@ def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone)
         ("wrong", "the database has refused the statement"),
         ("large", "the answer is too large"),
     ):
-        assert reason(phone, user) == answer, user
+        assert reason(phone, user) == expected, user
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO routes VALUES ('one more', NULL, 0)"))
     assert reason(phone, "many") == "the answer is too large"
@@ -122,9 +122,9 @@ def test_slow_queries_do_not_block_registrations(url, engine, make_node, make_ph
         slow.send(slow.request("OPTIONS", "sip:slow@example.com"))
     phone.send(build_register("alice", phone.port))
     assert next_reason(phone) == "OK", "the 200 waits for its own write, not for the slow queries"
-    answers = [next_reason(slow) for _ in range(12)]
+    reasons = [next_reason(slow) for _ in range(12)]
     refused = {"no answer in time", "the database has refused the statement"}
-    assert set(answers) <= refused
+    assert set(reasons) <= refused
     wait_for(lambda: reason(phone, "gateway.7") == "1 192.0.2.7 7")
     assert node.storage_pid() == storage_pid
 
@@ -197,7 +197,5 @@ def test_translate_uses_dialplan_table(url, engine, make_node, make_phone):
     wait_for(lambda: reason(phone, "0301") == "+49301 pstn")
     assert node.ctl("dp_translate", 7, "0302") == {"Output": "+49302", "ATTRIBUTES": "pstn"}
     wait_for(lambda: "row ignored table=dialplan" in node.log)
-    (mistake,) = describe_invalid_rows(url, Config())
-    assert mistake.startswith(
-        "dialplan 2 is ignored: '(0' is not a valid Python regular expression"
-    )
+    (error,) = describe_invalid_rows(url, Config())
+    assert error.startswith("dialplan 2 is ignored: '(0' is not a valid Python regular expression")

@@ -53,7 +53,7 @@ def first_value(session: PolicySqlSession, statement: str, **values) -> bytes | 
 
 def test_postgresql_values_are_in_its_text_format(postgresql, open_session):
     session = open_session(postgresql.database_url("postgres"))
-    for kind, given, expected in (
+    for kind, value, expected in (
         ("boolean", "true", b"1"),
         ("boolean", "false", b"0"),
         ("numeric(12,8)", "0", b"0.00000000"),
@@ -66,7 +66,7 @@ def test_postgresql_values_are_in_its_text_format(postgresql, open_session):
         ("text", "Zoë 100%", "Zoë 100%".encode()),
         ("int", None, None),
     ):
-        assert first_value(session, f"SELECT :value::{kind}", value=given) == expected
+        assert first_value(session, f"SELECT :value::{kind}", value=value) == expected
     assert first_value(session, "SELECT 7::text") == b"7"
     assert first_value(session, "SELECT 7 % 4 = :n", n="3") == b"1"
     assert first_value(session, "SELECT CONCAT(:a, :b)", a="49", b="%") == b"49%"

@@ -39,16 +39,16 @@ class Node:
         self.rows.load_replication_state(Node.clock)
 
     def sql(self, statement: str) -> list[tuple[Any, ...]]:
-        found: list[Any] = []
+        rows: list[Any] = []
 
         def work(connection: Any) -> list[str]:
             result = connection.execute(text(statement))
             if result.returns_rows:
-                found.extend(map(tuple, result))
+                rows.extend(map(tuple, result))
             return []
 
         run_in_db_transaction(self.url, work)
-        return found
+        return rows
 
     def scan_tables(self) -> dict[str, Any]:
         Node.clock += 1_000
@@ -57,12 +57,12 @@ class Node:
     def pull_from(self, other: Node) -> None:
         first = 0
         while True:
-            told = encode_sync_response(
+            message = encode_sync_response(
                 1, other.rows.build_sync_response(first, self.rows.record_index.bucket_checksums)
             )
-            answer: Any = decode(told)[2]
-            self.rows.apply_sync_response(answer)
-            first = answer.next_bucket_index
+            response: Any = decode(message)[2]
+            self.rows.apply_sync_response(response)
+            first = response.next_bucket_index
             if not first:
                 return
 

@@ -198,11 +198,11 @@ def test_lists_are_paged_without_gaps(start):
     names = [f"gw{number}" for number in range(9)]
     api.expect(200, "PATCH", "gateways", {"put": [{"id": each, **GATEWAY} for each in names]})
     for resource, expected in (("users", ids), ("aliases", ids), ("gateways", names)):
-        found, after = [], ""
+        listed, after = [], ""
         while after is not None:
             page = api.expect(200, "GET", f"{resource}?limit=4&after={quote(after)}")
-            found, after = found + [item["id"] for item in page["items"]], page["next"]
-        assert found == expected
+            listed, after = listed + [item["id"] for item in page["items"]], page["next"]
+        assert listed == expected
 
 
 @only_on("postgresql")
@@ -227,9 +227,9 @@ def test_route_shared_with_another_group_is_split(start, engine, rows):
     route["rules"][0]["gateways"].append({"name": "b", "weight": 1})
     assert api.expect(200, "PUT", "routes/1/331", route) == route
     api.expect(201, "PUT", "routes/1/-", rule("b"))
-    found = rows("SELECT groupid, prefix, gwlist FROM dr_rules ORDER BY ruleid")
+    rules = rows("SELECT groupid, prefix, gwlist FROM dr_rules ORDER BY ruleid")
     expected = [("2", "33 1", "a=5"), ("1", "331", "a=5,b"), ("1", "", "b")]
-    assert [tuple(row.values()) for row in found] == expected
+    assert [tuple(row.values()) for row in rules] == expected
 
 
 @only_on("sqlite")

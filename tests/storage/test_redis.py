@@ -154,9 +154,9 @@ def test_redis_and_sql_can_be_used_together(redis_server, make_nodes, make_phone
 def certificate(tmp_path: Path) -> Path:
     """A file with a certificate for 127.0.0.1, and its key."""
     file = tmp_path / "certificate.pem"
-    words = "openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=127.0.0.1 -addext"
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=127.0.0.1 -addext"
     files = ["subjectAltName=IP:127.0.0.1", "-keyout", str(file), "-out", str(file) + ".only"]
-    subprocess.run([*words.split(), *files], check=True, capture_output=True)
+    subprocess.run([*command.split(), *files], check=True, capture_output=True)
     file.write_text(file.read_text() + Path(f"{file}.only").read_text())
     return file
 
@@ -190,8 +190,8 @@ def test_change_stream_reports_whether_it_is_complete(redis_server):
         store.run_operation(store.last_write_time),
         store.run_operation(store.read_change_feed, "0-0"),
     ) == (0, ({}, "0-0", True))
-    for place, aor in (("7-0", "a"), ("8-0", "b"), ("9-1", "c")):
-        redis_server.run_admin_command("XADD", "sipherd:changes", place, aor, "version")
+    for position, aor in (("7-0", "a"), ("8-0", "b"), ("9-1", "c")):
+        redis_server.run_admin_command("XADD", "sipherd:changes", position, aor, "version")
     assert (store.last_write_time(), store.change_feed_end_position()) == (9, "9-1")
     assert store.read_change_feed("7-0") == ({b"b": b"version", b"c": b"version"}, "9-1", True)
     redis_server.run_admin_command("XDEL", "sipherd:changes", "7-0")
@@ -205,12 +205,12 @@ def test_unusable_redis_server_gives_clear_error(redis_server, replica):
     redis_server.run_admin_command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
     (sentence,) = check_database(url)
     assert "maxmemory-policy is allkeys-lru" in sentence
-    for wrong, words in (
+    for wrong, message in (
         (replica.database_url(), f"read-only replica of 127.0.0.1:{redis_server.port}"),
         (f"redis://:wrong@127.0.0.1:{redis_server.port}/0", "invalid username-password pair"),
         (f"redis://127.0.0.1:{redis_server.port}/0", "Authentication required"),
         (redis_server.database_url(99), "out of range"),
         (f"redis://127.0.0.1:{free_port()}/0", "Connection refused"),
     ):
-        with pytest.raises(SipherdError, match=words):
+        with pytest.raises(SipherdError, match=message):
             check_database(wrong)

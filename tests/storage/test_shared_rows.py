@@ -28,9 +28,9 @@ def test_writes_continue_without_privilege_on_removals_table(mariadb, tmp_path):
     url = f"mysql+mysqldb://few:x@127.0.0.1:{mariadb.port}/few_rights"
     node = Node(3, rows_in(url), tmp_path)
     assert node.write()
-    for comes in (True, False, True):
-        network.register(node, "alice", comes, "<sip:a@192.0.2.7>")
-        assert network.acceptable_states["alice"] == {comes}
+    for registers in (True, False, True):
+        network.register(node, "alice", registers, "<sip:a@192.0.2.7>")
+        assert network.acceptable_states["alice"] == {registers}
     assert not node.mirror.tombstone_table.is_usable
     assert mariadb.sql("SELECT username FROM location", "few_rights") == "alice\n"
 

@@ -22,11 +22,11 @@ def node_with(make_node: MakeNode, url: str, mode: str, more: str = "") -> Stora
 
 
 def sizes(node: StorageNode) -> list[int]:
-    shown = [
+    results = [
         node.ctl("profile_get_size", profile="caller", value="alice"),
         node.ctl("profile_get_size", profile="all"),
     ]
-    return [each["Profile"]["count"] for each in shown]
+    return [each["Profile"]["count"] for each in results]
 
 
 def kill_and_delete_tables(node: StorageNode) -> None:
@@ -91,13 +91,13 @@ def test_ended_dialog_is_not_restored_from_stale_row(url, rows, make_node, sides
     wait_for(lambda: node.ctl("db_status")["loaded"])
     up = {calls[1].call_id, calls[2].call_id, later.call_id}
 
-    def found() -> set[object]:
+    def stored_call_ids() -> set[object]:
         return {row["callid"] for row in rows("SELECT * FROM dialog")}
 
-    wait_for(lambda: found() == up)  # without an explicit flush
+    wait_for(lambda: stored_call_ids() == up)  # without an explicit flush
     # Changes after the start stay pending for the rest of the update period.
     wait_for(lambda: node.ctl("ul_flush") and node.ctl("db_status")["databases"][0]["current"])
-    assert found() == up
+    assert stored_call_ids() == up
     assert sizes(node) == [3, 3]
     assert node.stop() == 0
 
@@ -129,14 +129,16 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     for side in (caller, callee):  # its lifetime had expired, so both parties get a BYE
         side.respond(side.expect(method="BYE"), 200, "OK")
     wait_for(lambda: node.ctl("db_status")["loaded"])
-    shown = {each["callid"]: each for each in node.ctl("dlg_list_ctx")["Dialogs"]}
-    assert {"theirs-1", "theirs-7"} <= set(shown) <= {"theirs-1", "theirs-3", "theirs-7"}
-    assert shown["theirs-1"]["context"] == {
+    dialogs = {each["callid"]: each for each in node.ctl("dlg_list_ctx")["Dialogs"]}
+    assert {"theirs-1", "theirs-7"} <= set(dialogs) <= {"theirs-1", "theirs-3", "theirs-7"}
+    assert dialogs["theirs-1"]["context"] == {
         "values": [{"account": "4711"}, {"odd|name": "a#b"}],
         "profiles": [{"caller": "alice"}, {"all": ""}, {"unknown": "x"}],
     }
     wait_for(lambda: sizes(node) == [1, 1])
-    wait_for(lambda: {1, 4, 5, 6, 7} == {from_tag_number(row) for row in rows("SELECT * FROM dialog")})
+    wait_for(
+        lambda: {1, 4, 5, 6, 7} == {from_tag_number(row) for row in rows("SELECT * FROM dialog")}
+    )
     stored = {from_tag_number(row): row for row in rows("SELECT * FROM dialog")}
     assert stored[1]["dlg_id"] == (77 << 32) + 1, (
         "the ID is kept, because the caller's Route contains it"
@@ -166,13 +168,13 @@ def test_only_clustered_nodes_load_each_others_dialogs(url, rows, make_node, sid
     caller, callee = sides(node)
     call = Call(caller, callee, 1)
     wait_for(lambda: len(rows("SELECT dlg_id FROM dialog WHERE state = 4")) == 1)
-    alone = node.config_path.read_text().replace("[node]\n", "[node]\nid = 2\n")
-    together = alone.replace("[node]\n", '[node]\nsecret = "0123456789abcdef0123"\n')
-    for settings, found in ((alone, 0), (together + cluster.format(free_port(2), 1), 1)):
+    standalone = node.config_path.read_text().replace("[node]\n", "[node]\nid = 2\n")
+    together = standalone.replace("[node]\n", '[node]\nsecret = "0123456789abcdef0123"\n')
+    for settings, expected in ((standalone, 0), (together + cluster.format(free_port(2), 1), 1)):
         kill_and_delete_tables(node)
         node.config_path.write_text(settings)
         node.start()
         wait_for(lambda: node.ctl("db_status")["loaded"])
-        assert node.ctl("dlg_list")["count"] == found
+        assert node.ctl("dlg_list")["count"] == expected
     assert node.ctl("dlg_end_dlg", dialog_id=call.call_id) == "OK"
     wait_for(lambda: rows("SELECT * FROM dialog") == [])

@@ -73,8 +73,8 @@ def db(tmp_path, url, capsys) -> Commands:
 )
 def test_spreadsheet_variants_give_the_same_users(db, rows, content):
     assert db.load(content) == ("database 0: 2 added, 0 changed, 0 unchanged.\n", "")
-    found = [(row["username"], row["domain"], row["password"], row["ha1"]) for row in rows(USERS)]
-    assert found == [
+    users = [(row["username"], row["domain"], row["password"], row["ha1"]) for row in rows(USERS)]
+    assert users == [
         ("007", "example.com", "", md5("007", "0123")),
         ("alice", "example.com", "", md5("alice", "pä ss")),
     ]

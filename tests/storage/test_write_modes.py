@@ -57,8 +57,8 @@ def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
     wait_for(lambda: node.ctl("db_status")["loaded"])
     after = [node.ctl("ul_show_contact", table_name="location", aor=f"u{n}") for n in range(20)]
     for one, other in zip(before, after, strict=True):
-        for shown in (one, other):
-            shown["Contacts"][0].pop("Expires")
+        for listed in (one, other):
+            listed["Contacts"][0].pop("Expires")
         assert one == other
 
 
@@ -78,8 +78,8 @@ def test_stale_rows_do_not_override_mapped_table(url, rows, make_node, make_phon
     wait_for(lambda: node.ctl("db_status")["loaded"])
     assert node.ctl("ul_flush") == "OK"
     assert not node.is_registered("gone")
-    found = {row["username"]: row["cseq"] for row in rows("SELECT * FROM location")}
-    assert found == {"stays": 2, "new": 1}
+    cseq_by_user = {row["username"]: row["cseq"] for row in rows("SELECT * FROM location")}
+    assert cseq_by_user == {"stays": 2, "new": 1}
 
 
 @only_on("postgresql")  # test_damaged_databases.py kills it mid-work on every kind of database
@@ -118,18 +118,18 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
         one, other = phones[number % 2], phones[1 - number % 2]
         assert one.try_register(f"u{number}") == 200
         other.send(other.invite(f"u{number}"))
-        called = f"INVITE sip:u{number}@{one.address} "
-        assert one.receive_matching(lambda got, called=called: got.start_line.startswith(called)), (
-            "the other node finds the binding at once"
-        )
+        request_line = f"INVITE sip:u{number}@{one.address} "
+        assert one.receive_matching(
+            lambda data, request_line=request_line: data.start_line.startswith(request_line)
+        ), "the other node finds the binding at once"
         other.discard_received()
     assert len(rows("SELECT * FROM location")) == 20
     change(engine, "UPDATE location SET expires = 1700000000 WHERE username = 'u0'")
     for number in range(10):
         assert phones[number % 2].try_register("shared", cseq=10 + number) == 200
-    found = rows("SELECT cseq, contact FROM location WHERE username = 'shared'")
-    assert {row["cseq"] for row in found} <= {18, 19}
-    assert len(found) == 2, "two phones"
+    stored = rows("SELECT cseq, contact FROM location WHERE username = 'shared'")
+    assert {row["cseq"] for row in stored} <= {18, 19}
+    assert len(stored) == 2, "two phones"
     assert phones[0].try_register("shared", cseq=3) == 500, (
         "out of order, whichever node got the previous REGISTER"
     )
@@ -138,10 +138,10 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
     assert phones[0].receive_final_response("INVITE").status in {404, 480}
     wait_for(lambda: rows("SELECT 1 FROM location WHERE username = 'u0'") == [])
 
-    def told() -> set[str]:  # either node may be the one that finds the row expired
+    def event_kinds() -> set[str]:  # either node may be the one that finds the row expired
         return {event.partition(" ")[0] for node in nodes for event in history_events(node, "u0")}
 
-    wait_for(lambda: told() == {"registered", "registration"})
+    wait_for(lambda: event_kinds() == {"registered", "registration"})
 
 
 def history_events(node: StorageNode, user: str) -> list[str]:
@@ -172,11 +172,11 @@ def phone(
 ) -> Phone:
     """A phone with three users, each registered and refreshed once."""
     node = make_node(f'urls = ["{url}"]\nmode = "{WRITE_THROUGH}"').start()
-    made: Phone = make_phone(node)
+    registrant: Phone = make_phone(node)
     for cseq in (1, 2):
         for user in USERS:
-            assert made.try_register(user, cseq=cseq) == 200
-    return made
+            assert registrant.try_register(user, cseq=cseq) == 200
+    return registrant
 
 
 def change(engine: Engine, statement: str) -> None:
@@ -240,11 +240,11 @@ def test_externally_changed_row_is_rewritten_in_full(phone, engine, rows, harm):
 def test_refresh_does_not_overwrite_newer_row(phone, engine, rows):
     newer = f'{MARK}7fffffffffffffff"}}'
     # columns before and after the version column
-    theirs = {"kv_store": newer, "cseq": 9, "attr": "a"}
-    said = ", ".join(f"{name} = '{value}'" for name, value in theirs.items())
-    change(engine, f"UPDATE location SET {said} WHERE username = 'bob'")
+    newer_values = {"kv_store": newer, "cseq": 9, "attr": "a"}
+    assignments = ", ".join(f"{name} = '{value}'" for name, value in newer_values.items())
+    change(engine, f"UPDATE location SET {assignments} WHERE username = 'bob'")
     refresh_all(phone)
-    assert theirs.items() <= bobs_row(rows).items()
+    assert newer_values.items() <= bobs_row(rows).items()
     assert sorted(row["cseq"] for row in rows("SELECT cseq FROM location")) == [3, 3, 9]
 
 
@@ -267,8 +267,8 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
         connection.commit()
         assert not refresher.refresh_rows(connection, good), "the rows already have the new version"
         connection.rollback()
-    (found,) = rows("SELECT COUNT(*) AS n, MIN(expires) AS e, MAX(cseq) AS c FROM location")
-    assert tuple(found.values()) == (1_000, 7, 8)
+    (totals,) = rows("SELECT COUNT(*) AS n, MIN(expires) AS e, MAX(cseq) AS c FROM location")
+    assert tuple(totals.values()) == (1_000, 7, 8)
     assert rows(f"SELECT 1 FROM location WHERE kv_store <> '{new}\"}}'") == []
 
 

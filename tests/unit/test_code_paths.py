@@ -53,8 +53,8 @@ def config(tmp_path: Path) -> Config:
 def registers(child: ChildProcessContext) -> None:  # noqa: F811
     kit = PolicyKit(ROOT / "conf/routing.py", users={"alice": "x"})
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
-    (answer,) = kit.request("REGISTER", ALICE, caller=ALICE, password="x", headers=contact)
-    assert answer.line == "200 OK"
+    (response,) = kit.request("REGISTER", ALICE, caller=ALICE, password="x", headers=contact)
+    assert response.line == "200 OK"
 
 
 def calls(child: ChildProcessContext) -> None:  # noqa: F811
@@ -76,9 +76,9 @@ def reloads(child: ChildProcessContext) -> None:  # noqa: F811
     assert supervisor.config == NEW
     directory = child.config.node.runtime_dir / "worker"
     directory.mkdir()
-    here = AuthWorld(directory)
-    child.listeners = here.listeners
-    WorkerConfigRevision(child, here.script).apply(here.worker, IDLE_LOOP)
+    node = AuthWorld(directory)
+    child.listeners = node.listeners
+    WorkerConfigRevision(child, node.script).apply(node.worker, IDLE_LOOP)
 
 
 def reads_a_row(child: ChildProcessContext) -> None:  # noqa: F811

@@ -93,8 +93,8 @@ def test_enum_members_keep_their_numbers(names: type[enum.IntEnum]) -> None:
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
 def test_cluster_messages_keep_their_encoding(message: Any) -> None:
-    said = bytes.fromhex(RELEASED_MESSAGES[type(message).__name__])
-    assert message.encode()[: len(said)] == said
+    released = bytes.fromhex(RELEASED_MESSAGES[type(message).__name__])
+    assert message.encode()[: len(released)] == released
 
 
 def test_frames_and_storage_queries_keep_their_encoding() -> None:
@@ -112,8 +112,8 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
 def test_shared_files_keep_their_layouts() -> None:
     released = dict(part.split("=") for part in LAYOUTS.split())
     modules = {name: import_module(f"proxy.shm.{name}") for name in released}
-    found = {name: str(crc32(module.FILE_LAYOUT.encode())) for name, module in modules.items()}
-    assert found == released
+    checksums = {name: str(crc32(module.FILE_LAYOUT.encode())) for name, module in modules.items()}
+    assert checksums == released
     assert " ".join(module.FILE_KIND.decode() for module in modules.values()) == KINDS
 
 

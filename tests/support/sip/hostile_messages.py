@@ -32,8 +32,10 @@ def with_lines(lines: str = "", body: bytes = b"") -> bytes:
 
 def without(line: str, lines: str = "", first: str = REQUEST_LINE) -> bytes:
     """Build the default message with the header named `line` replaced by `lines`."""
-    kept = [one for one in HEADERS.splitlines(keepends=True) if not one.startswith(line + ":")]
-    return wire(first + "".join(kept) + lines)
+    other_headers = [
+        one for one in HEADERS.splitlines(keepends=True) if not one.startswith(line + ":")
+    ]
+    return wire(first + "".join(other_headers) + lines)
 
 
 def length(value: str, body: bytes = b"") -> bytes:

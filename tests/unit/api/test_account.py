@@ -76,9 +76,12 @@ def test_account_of_rejected_anonymous_caller(tmp_path):
 
 def test_p_preferred_identity_takes_precedence_over_other_headers(tmp_path):
     kit = with_policy(tmp_path, "request.reply(480 if request.is_from_us else 403)")
-    said = {"Remote-Party-ID": "<sip:c@x.org>", "P-Asserted-Identity": "<sip:b@x.org>"} | PREFERRED
-    (answer,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=said)
-    assert answer.message.status == 480
+    headers = {
+        "Remote-Party-ID": "<sip:c@x.org>",
+        "P-Asserted-Identity": "<sip:b@x.org>",
+    } | PREFERRED
+    (response,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=headers)
+    assert response.message.status == 480
 
 
 def test_account_is_set_if_dialog_is_created_before_authentication(tmp_path):
@@ -132,18 +135,18 @@ def test_policy_may_allow_any_from_identity(tmp_path, own, status):
     kit = with_policy(tmp_path, policy, users={"alice": "pw"})
     (datagram,) = kit.request("MESSAGE", BOB, caller="sip:sales@example.com")
     line = credentials(datagram.message, "MESSAGE", BOB, "alice", "pw")
-    (answer,) = kit.request(
+    (response,) = kit.request(
         "MESSAGE", BOB, caller="sip:sales@example.com", headers=dict([line.split(": ", 1)])
     )
-    assert answer.message.status == status
+    assert response.message.status == status
 
 
 def test_third_party_register_for_local_user_is_challenged(tmp_path):
     """The challenge does not depend on the From identity."""
     kit = kit_of("routing.py", users={"alice": "pw"})
     contact = {"Contact": "<sip:eve@192.0.2.66>"}
-    who = {"caller": "sip:eve@elsewhere.example", "to": BOB, "headers": contact}
-    assert kit.request("REGISTER", "sip:example.com", **who)[-1].message.status == 401
+    options = {"caller": "sip:eve@elsewhere.example", "to": BOB, "headers": contact}
+    assert kit.request("REGISTER", "sip:example.com", **options)[-1].message.status == 401
 
 
 def test_account_of_caller_using_an_alias():

@@ -20,7 +20,7 @@ async def on_request(request):
 
 
 @pytest.mark.parametrize(
-    ("who", "password", "status"),
+    ("caller", "password", "status"),
     [
         ("sip:eve@example.net", "", 403),
         ("sip:carol@example.com", "", 407),
@@ -30,7 +30,7 @@ async def on_request(request):
     ],
 )
 def test_only_authenticated_user_of_same_domain_may_retrieve(
-    tmp_path, who, password, status
+    tmp_path, caller, password, status
 ) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(
@@ -39,12 +39,12 @@ def test_only_authenticated_user_of_same_domain_may_retrieve(
         users={"carol": "secret", "dave": "secret"},
         profiles=[],
     )
-    asking = {"caller": who, "source": "192.0.2.3:5060", "password": password}
+    options = {"caller": caller, "source": "192.0.2.3:5060", "password": password}
     if status == 200:
-        assert kit.request("INVITE", "sip:701@example.com", **asking)[-1].message.status == 404
+        assert kit.request("INVITE", "sip:701@example.com", **options)[-1].message.status == 404
     kit.request("INVITE", "sip:park@example.com", source="198.51.100.7:5060")
-    answer = kit.request("INVITE", "sip:701@example.com", **asking)[-1]
-    assert answer.message.status == status
+    response = kit.request("INVITE", "sip:701@example.com", **options)[-1]
+    assert response.message.status == status
     calls = len(kit.world.dialog_table.scan(0, 1_000)[0])
     assert calls == (2 if status == 200 else 1), "a rejected retrieval creates no dialog"
 
@@ -58,5 +58,5 @@ def test_local_user_may_be_music_source_for_parked_call(tmp_path: Path) -> None:
         kit.request("INVITE", "sip:park@example.com", source=f"198.51.100.{number}:5060")[-1]
         for number in (7, 8)
     ]
-    told = ["192.0.2.9:5060 INVITE sip:moh@192.0.2.9:5060", "198.51.100.8:5060 486 Busy Here"]
-    assert [str(call) for call in calls] == told
+    expected = ["192.0.2.9:5060 INVITE sip:moh@192.0.2.9:5060", "198.51.100.8:5060 486 Busy Here"]
+    assert [str(call) for call in calls] == expected

@@ -62,9 +62,9 @@ def test_correct_password_authenticates(kit, user):
 
 def test_digest_username_may_include_domain(kit):
     call = {"caller": "sip:alice@example.com"}
-    (asked,) = kit.request("INVITE", "sip:1@example.com", **call)
+    (challenge,) = kit.request("INVITE", "sip:1@example.com", **call)
     user = "alice@example.com"
-    line = credentials(asked.message, "INVITE", "sip:1@example.com", user, "secret")
+    line = credentials(challenge.message, "INVITE", "sip:1@example.com", user, "secret")
     name, _, value = line.partition(": ")
     kit.request("INVITE", "sip:1@example.com", headers={name: value}, **call)
     assert status(kit.advance(2)) == 200
@@ -84,11 +84,13 @@ def test_find_password_receives_the_realm(tmp_path):
 
 def test_unknown_user_is_challenged_like_wrong_password(kit):
     authenticate(kit, "nobody")
-    stranger = kit.advance(0.6)
+    unknown_user_responses = kit.advance(0.6)
     authenticate(kit, "alice", "guess")
     wrong = kit.advance(0.6)
-    assert status(stranger) == status(wrong) == 407
-    assert len(stranger[-1].data) == len(wrong[-1].data) + len("nobody") - len("alice")
+    assert status(unknown_user_responses) == status(wrong) == 407
+    assert len(unknown_user_responses[-1].data) == len(wrong[-1].data) + len("nobody") - len(
+        "alice"
+    )
 
 
 def test_failing_password_source_uses_cache_or_yields_503(kit):
@@ -174,8 +176,8 @@ def test_aliases_still_come_from_database(kit):
     kit.users.aliases["sip:sales@example.com"] = "sip:alice@example.com"
     for name, expected in (("sales", 200), ("bob", 403)):
         call = {"caller": f"sip:{name}@example.com"}
-        (asked,) = kit.request("INVITE", "sip:1@example.com", **call)
-        line = credentials(asked.message, "INVITE", "sip:1@example.com", "alice", "secret")
+        (challenge,) = kit.request("INVITE", "sip:1@example.com", **call)
+        line = credentials(challenge.message, "INVITE", "sip:1@example.com", "alice", "secret")
         header, _, value = line.partition(": ")
         sent = kit.request("INVITE", "sip:1@example.com", headers={header: value}, **call)
         assert status([*sent, *kit.advance(2)]) == expected

@@ -44,11 +44,11 @@ def test_task_runs_at_its_interval(kit):
     assert kit.banned == {}
     kit.advance(1)
     assert kit.banned == {"192.0.2.9": 900}
-    begun = kit.world.worker.features[PolicyServices].tables["begun"]
+    runs = kit.world.worker.features[PolicyServices].tables["begun"]
     kit.advance(299)
-    assert begun.get("runs") == 1
+    assert runs.get("runs") == 1
     kit.advance(1)
-    assert begun.get("runs") == 2
+    assert runs.get("runs") == 2
 
 
 def test_only_node_active_for_tag_runs_task(kit, tmp_path):
@@ -65,15 +65,21 @@ def test_only_node_active_for_tag_runs_task(kit, tmp_path):
 
 
 def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path):
-    worker, words, there = kit.world.worker, NamedSharedIntegers.create(None, 4), {1, 2}
+    worker, shared_integers, running_rows = (
+        kit.world.worker,
+        NamedSharedIntegers.create(None, 4),
+        {1, 2},
+    )
     both = [
-        PeriodicJobs(worker, PeriodicTaskCoordinator(words, row), there.__contains__, bool)
+        PeriodicJobs(
+            worker, PeriodicTaskCoordinator(shared_integers, row), running_rows.__contains__, bool
+        )
         for row in (1, 2)
     ]
     for works in both:
         works.set_jobs(load_policy(tmp_path / "policy.py").periodic_tasks)
     both[0].run_due_jobs()
-    there.remove(1)
+    running_rows.remove(1)
     worker.set_time(worker.now + 10, worker.wall_ms)
     both[1].run_due_jobs()
     assert kit.count("sipherd:timed_runs") == 3, "both tasks ran, and the slow one ran again"
@@ -94,7 +100,7 @@ def test_task_never_runs_concurrently(kit):
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "error"),
     [
         ("@every(0.9)\nasync def x(server): pass", "takes 1 to 2592000 seconds, not 0.9"),
         ("@every(2592001)\nasync def x(server): pass", "takes 1 to"),
@@ -102,46 +108,49 @@ def test_task_never_runs_concurrently(kit):
         ("\n".join(f"@every(5)\nasync def x{n}(s): pass" for n in range(33)), "more than 32"),
     ],
 )
-def test_invalid_task_definition_is_rejected(tmp_path, text, told):
+def test_invalid_task_definition_is_rejected(tmp_path, text, error):
     file = tmp_path / "policy.py"
     file.write_text(
         f"from proxy.routing.server import every\n{text}\nasync def on_request(request): pass\n"
     )
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=error):
         load_policy(file)
 
 
 def test_running_task_is_released_when_its_process_exits():
-    words, there = NamedSharedIntegers.create(None, 4), {1, 2}
-    runs = {row: PeriodicTaskCoordinator(words, row) for row in there}
+    shared_integers, running_rows = NamedSharedIntegers.create(None, 4), {1, 2}
+    runs = {row: PeriodicTaskCoordinator(shared_integers, row) for row in running_rows}
 
-    def begins(row, now_ms, name=b"x"):
-        return runs[row].try_begin_run(name, 1_000, now_ms, there.__contains__)
+    def try_begin(row, now_ms, name=b"x"):
+        return runs[row].try_begin_run(name, 1_000, now_ms, running_rows.__contains__)
 
-    assert [begins(1, 5_000), begins(2, 5_000), begins(2, 7_000)] == [True, False, False]
-    assert begins(2, 5_000, b"y")
-    there.remove(1)
-    assert [begins(2, 5_999), begins(2, 7_000), begins(2, 9_000)] == [False, True, False]
-    runs[2] = PeriodicTaskCoordinator(words, 2)  # the replacement process
-    assert begins(2, 9_000)
+    assert [try_begin(1, 5_000), try_begin(2, 5_000), try_begin(2, 7_000)] == [True, False, False]
+    assert try_begin(2, 5_000, b"y")
+    running_rows.remove(1)
+    assert [try_begin(2, 5_999), try_begin(2, 7_000), try_begin(2, 9_000)] == [False, True, False]
+    runs[2] = PeriodicTaskCoordinator(shared_integers, 2)  # the replacement process
+    assert try_begin(2, 9_000)
     runs[1].end_run(b"x")
-    assert not begins(1, 11_000)
+    assert not try_begin(1, 11_000)
     runs[2].end_run(b"x")
-    assert begins(1, 11_000)
-    assert all(begins(1, 20_000 + 2_000 * number, b"%d" % number) for number in range(9))
-    assert begins(1, 36_999, b"7"), "the oldest entry was evicted, not the newest"
+    assert try_begin(1, 11_000)
+    assert all(try_begin(1, 20_000 + 2_000 * number, b"%d" % number) for number in range(9))
+    assert try_begin(1, 36_999, b"7"), "the oldest entry was evicted, not the newest"
 
 
 def test_crash_at_any_memory_write_starts_run_atomically():
     store, survived = 0, False
     while not survived:
         store += 1
-        words = NamedSharedIntegers.create(None, 4)
-        dying, living = PeriodicTaskCoordinator(words, 1), PeriodicTaskCoordinator(words, 2)
+        shared_integers = NamedSharedIntegers.create(None, 4)
+        dying, survivor = (
+            PeriodicTaskCoordinator(shared_integers, 1),
+            PeriodicTaskCoordinator(shared_integers, 2),
+        )
         survived = not killed_at(store, dying.try_begin_run, b"x", 1_000, 5_000, lambda row: True)
-        begun = not living.try_begin_run(b"x", 1_000, 5_001, lambda row: False)
-        assert begun >= survived
-        assert living.try_begin_run(b"x", 1_000, 7_000, lambda row: False)
+        has_begun = not survivor.try_begin_run(b"x", 1_000, 5_001, lambda row: False)
+        assert has_begun >= survived
+        assert survivor.try_begin_run(b"x", 1_000, 7_000, lambda row: False)
     assert store > 1
 
 

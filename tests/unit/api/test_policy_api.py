@@ -35,14 +35,14 @@ KitFactory = Callable[[str], PolicyKit]
 
 @pytest.fixture
 def kit(tmp_path: Path) -> KitFactory:
-    def made(body: str, extra: str = "") -> PolicyKit:
+    def make_kit(body: str, extra: str = "") -> PolicyKit:
         return with_policy(tmp_path, body, extra)
 
-    return made
+    return make_kit
 
 
-def only_message(sent: list[Sent], what: str) -> Sent:
-    (datagram,) = [sent_message for sent_message in sent if sent_message.line.startswith(what)]
+def only_message(sent: list[Sent], prefix: str) -> Sent:
+    (datagram,) = [sent_message for sent_message in sent if sent_message.line.startswith(prefix)]
     return datagram
 
 
@@ -55,10 +55,10 @@ TO_BOB = "request.relay([target_for(b'sip:bob@192.0.2.2')])\n"
 
 def test_unmodified_headers_are_forwarded_verbatim(kit: KitFactory) -> None:
     sent = relayed(kit(TO_BOB))
-    ours = sent.split(b"\r\n")[2:]
-    theirs = as_datagram(INVITE).split(b"\r\n")[1:]
-    left = [line for line in ours if not line.startswith((b"Max-Forwards", b"Max-Breadth"))]
-    assert left == theirs
+    forwarded = sent.split(b"\r\n")[2:]
+    original = as_datagram(INVITE).split(b"\r\n")[1:]
+    left = [line for line in forwarded if not line.startswith((b"Max-Forwards", b"Max-Breadth"))]
+    assert left == original
 
 
 def test_headers_are_added_removed_and_replaced(kit: KitFactory) -> None:
@@ -102,7 +102,9 @@ HOSTILE = [b"a\r\nVia: x", b"a\nb", b"a\rb", b"a\0b", b"\x7f"]
         "request.reply(200, headers={})",
     ],
 )
-def test_control_characters_in_values_are_rejected(kit: KitFactory, call: str, value: bytes) -> None:
+def test_control_characters_in_values_are_rejected(
+    kit: KitFactory, call: str, value: bytes
+) -> None:
     harness = kit(
         f"try:\n    {call.format(repr(value))}\nexcept ValueError:\n    request.reply(299)\n"
     )
@@ -122,7 +124,9 @@ def test_core_headers_cannot_be_added_or_removed(kit: KitFactory, name: str) -> 
 
 
 @pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
-def test_added_headers_are_limited_in_number_and_size(kit: KitFactory, more: int, sent: str) -> None:
+def test_added_headers_are_limited_in_number_and_size(
+    kit: KitFactory, more: int, sent: str
+) -> None:
     half = bounds.MAX_ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
     for sizes in ([1] * (bounds.MAX_ADDED_HEADERS + more), [half, half + more]):
         harness = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
@@ -179,15 +183,22 @@ def test_from_and_to_are_restored_in_failure_response(kit: KitFactory) -> None:
     harness = kit(CHANGE_FROM_AND_TO)
     invite = only_message(harness.receive(INVITE), "INVITE")
     up = harness.answer(invite, 486)
-    assert only_message(up, "ACK").header("From") == '"Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y'
+    assert (
+        only_message(up, "ACK").header("From")
+        == '"Sales \\"north\\"" <sip:+4930@example.com>;tag=a1;x=y'
+    )
     assert only_message(up, "486").header("To") == "<sip:bob@example.com>;p=q;tag=callee-5060"
 
 
 def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: KitFactory) -> None:
     renamed = textwrap.indent(f"request.record_route()\n{RECORDED}{CHANGE_FROM_AND_TO}", "    ")
     harness = kit(f"if request.in_dialog:\n    request.relay()\nelse:\n{renamed}")
-    invite = only_message(harness.answer(only_message(harness.receive(INVITE), "INVITE"), 404), "INVITE")
-    ack = only_message(harness.follow_up(only_message(harness.answer(invite, 200), "200"), "ACK"), "ACK").message
+    invite = only_message(
+        harness.answer(only_message(harness.receive(INVITE), "INVITE"), 404), "INVITE"
+    )
+    ack = only_message(
+        harness.follow_up(only_message(harness.answer(invite, 200), "200"), "ACK"), "ACK"
+    ).message
     bye = only_message(callee_sends(harness, invite, "BYE", 1), "BYE")
     names = [(message.from_addr.uri, message.to_addr.uri) for message in (ack, bye.message)]
     assert names == [
@@ -242,9 +253,9 @@ def lines(sent: list[Sent]) -> list[str]:
 @pytest.mark.parametrize("name", ["P-Asserted-Identity", "P-Preferred-Identity", "Remote-Party-ID"])
 def test_remove_identity_strips_asserted_identity_headers(kit: KitFactory, name: str) -> None:
     policy_kit = kit(f"if request.has_identity:\n    request.remove_identity()\n{TO_BOB}")
-    said = INVITE.replace("X-Odd:", f"{name}: <sip:boss@example.com>\n    X-Odd:")
-    assert b"boss" in only_message(kit(TO_BOB).receive(said), "INVITE").data
-    assert b"boss" not in only_message(policy_kit.receive(said), "INVITE").data
+    invite = INVITE.replace("X-Odd:", f"{name}: <sip:boss@example.com>\n    X-Odd:")
+    assert b"boss" in only_message(kit(TO_BOB).receive(invite), "INVITE").data
+    assert b"boss" not in only_message(policy_kit.receive(invite), "INVITE").data
 
 
 @pytest.mark.parametrize(
@@ -258,12 +269,14 @@ def test_remove_identity_strips_asserted_identity_headers(kit: KitFactory, name:
         ("Call-Info: <http://x/a.png>;purpose=icon, <sip:x>;Intercom=true", "purpose=icon"),
     ],
 )
-def test_remove_auto_answer_strips_intercom_headers(kit: KitFactory, line: str, left: str | None) -> None:
+def test_remove_auto_answer_strips_intercom_headers(
+    kit: KitFactory, line: str, left: str | None
+) -> None:
     harness = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
     lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
     sent = only_message(harness.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
-    found = [each for each in sent.named(line.partition(":")[0]) if b"<tone>" not in each]
-    assert [each.decode().partition(";")[2] for each in found] == ([left] * 2 if left else [])
+    remaining = [each for each in sent.named(line.partition(":")[0]) if b"<tone>" not in each]
+    assert [each.decode().partition(";")[2] for each in remaining] == ([left] * 2 if left else [])
     assert sent.named(b"Alert-Info") == [b"<tone>,<bell>"]
 
 
@@ -279,8 +292,13 @@ def test_remove_auto_answer_keeps_alert_info_set_by_policy(
     kit: KitFactory, change: str, removed: int, left: list
 ) -> None:
     harness = kit(f"request.{change}\nassert request.remove_auto_answer() == {removed}\n{TO_BOB}")
-    said = ("Alert-Info: <a>, <intercom>, <b>", "Answer-Mode: Auto", "P-Auto-Answer: 1", "X-Odd:")
-    invite = INVITE.replace("X-Odd:", "\n    ".join(said), 1)
+    headers = (
+        "Alert-Info: <a>, <intercom>, <b>",
+        "Answer-Mode: Auto",
+        "P-Auto-Answer: 1",
+        "X-Odd:",
+    )
+    invite = INVITE.replace("X-Odd:", "\n    ".join(headers), 1)
     assert only_message(harness.receive(invite), "INVITE").message.named(b"Alert-Info") == left
 
 
@@ -343,9 +361,13 @@ def test_outcome_includes_the_response(kit: KitFactory) -> None:
         "await request.relay([target_for(contact.strip(b'<>'))])\n"
     )
     invite = only_message(harness.receive(INVITE), "INVITE")
-    moved = only_message(harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE")
+    moved = only_message(
+        harness.answer(invite, 302, headers={"Contact": "<sip:bob@192.0.2.30>"}), "INVITE"
+    )
     assert str(moved) == "192.0.2.30:5060 INVITE sip:bob@192.0.2.30"
-    assert only_message(harness.answer(moved, 486), "486"), "the redirect is not forwarded to the caller"
+    assert only_message(harness.answer(moved, 486), "486"), (
+        "the redirect is not forwarded to the caller"
+    )
 
 
 def test_first_2xx_wins_and_cancels_other_branches(kit: KitFactory) -> None:
@@ -393,10 +415,12 @@ def test_cancel_during_sleep_gets_487_immediately(kit: KitFactory, has_relayed: 
     assert not [each for each in harness.advance(4) if each.message.is_request]
 
 
-@pytest.mark.parametrize(("end", "heard"), [("reply(486)", [486]), ("drop()", [])])
-def test_policy_may_continue_after_reply_or_drop(kit: KitFactory, end: str, heard: list[int]) -> None:
+@pytest.mark.parametrize(("end", "statuses"), [("reply(486)", [486]), ("drop()", [])])
+def test_policy_may_continue_after_reply_or_drop(
+    kit: KitFactory, end: str, statuses: list[int]
+) -> None:
     harness = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
-    assert [datagram.message.status for datagram in harness.receive(INVITE)] == heard
+    assert [datagram.message.status for datagram in harness.receive(INVITE)] == statuses
     assert harness.world.remaining_state()[0] == 0
     harness.advance(1)
     assert harness.log[-1].startswith("over")
@@ -467,11 +491,14 @@ def test_policy_reads_sdp_of_request(kit: KitFactory) -> None:
     )
     streams = "m=audio 4 RTP/AVP 0\na=sendonly\nm=video 8 RTP/AVP 96"
     text = WITH_BODY.strip().replace("l: 4\n", "").replace("G729", streams)
-    assert only_message(harness.receive(text.replace("\n", "\r\n")), "299").line == "299 ['PCMU', '96'] True"
+    assert (
+        only_message(harness.receive(text.replace("\n", "\r\n")), "299").line
+        == "299 ['PCMU', '96'] True"
+    )
 
 
 @pytest.mark.parametrize(
-    ("given", "length", "kind", "body"),
+    ("argument", "length", "kind", "body"),
     [
         ("b'G729a/8000'", "10", "application/sdp", b"G729a/8000"),
         ("'text', 'text/plain'", "4", "text/plain", b"text"),
@@ -491,9 +518,11 @@ def test_policy_reads_sdp_of_request(kit: KitFactory) -> None:
     ],
 )
 def test_replaced_body_is_forwarded(
-    kit: KitFactory, given: str, length: str, kind: str, body: bytes
+    kit: KitFactory, argument: str, length: str, kind: str, body: bytes
 ) -> None:
-    harness = kit(f"request.replace_body({given})\nrequest.add_header('X-New', 'one')\n" + TO_BOB)
+    harness = kit(
+        f"request.replace_body({argument})\nrequest.add_header('X-New', 'one')\n" + TO_BOB
+    )
     sent = only_message(harness.receive(WITH_BODY.strip().replace("\n", "\r\n")), "INVITE")
     assert sent.message.body == body
     assert (sent.header("Content-Length"), sent.header("Content-Type")) == (length, kind)
@@ -504,10 +533,14 @@ def test_added_body_needs_content_type(kit: KitFactory) -> None:
     harness = kit("request.replace_body('hello', 'text/plain')\n" + TO_BOB)
     sent = only_message(harness.receive(INVITE), "INVITE")
     assert (sent.message.body, sent.header("Content-Type")) == (b"hello", "text/plain")
-    given = kit("request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB)
-    assert relayed(given).endswith(b"Length: 1\r\nContent-Type: a/b\r\n\r\nx")
-    for none in ("''", "'', 'a/b'"):
-        assert b"Content-Type" not in relayed(kit(f"request.replace_body({none})\n{TO_BOB}"))
+    with_type = kit(
+        "request.add_header('Content-Type', 'a/b')\nrequest.replace_body('x')\n" + TO_BOB
+    )
+    assert relayed(with_type).endswith(b"Length: 1\r\nContent-Type: a/b\r\n\r\nx")
+    for empty_arguments in ("''", "'', 'a/b'"):
+        assert b"Content-Type" not in relayed(
+            kit(f"request.replace_body({empty_arguments})\n{TO_BOB}")
+        )
     refused = kit(
         "for given in (('x',), ('x', 'a\\r\\nb'), ('x' * 65400, 'a/b')):\n"
         "    try:\n        request.replace_body(*given)\n        raise SystemError\n"
@@ -560,7 +593,9 @@ def test_on_reply_replaces_body(kit: KitFactory, kind: str) -> None:
     """The Content-Type is kept unless the policy gives one."""
     harness = kit(RECORDED, on_reply_source(f"reply.replace_body('v=0'{kind})"))
     had = {} if kind else {"Content-Type": "application/sdp"}
-    up = only_message(harness.answer(only_message(harness.receive(INVITE), "INVITE"), 200, headers=had), "200")
+    up = only_message(
+        harness.answer(only_message(harness.receive(INVITE), "INVITE"), 200, headers=had), "200"
+    )
     assert (up.message.body, up.header("Content-Length")) == (b"v=0", "3")
     assert up.header("Content-Type") == "application/sdp"
 
@@ -569,11 +604,15 @@ def test_reliable_provisional_response_cannot_be_dropped(kit: KitFactory) -> Non
     harness = kit(RECORDED, on_reply_source("reply.drop()"))
     invite = only_message(harness.receive(INVITE), "INVITE")
     assert harness.answer(invite, 183) == []
-    assert only_message(harness.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183")
+    assert only_message(
+        harness.answer(invite, 183, headers={"Require": "100Rel", "RSeq": "1"}), "183"
+    )
 
 
 @pytest.mark.parametrize("status", [200, 486])
-def test_final_response_reaches_on_reply_but_cannot_be_dropped(kit: KitFactory, status: int) -> None:
+def test_final_response_reaches_on_reply_but_cannot_be_dropped(
+    kit: KitFactory, status: int
+) -> None:
     harness = kit(RECORDED, on_reply_source("reply.add_header(b'X-Seen', b'1')\nreply.drop()"))
     invite = only_message(harness.receive(INVITE), "INVITE")
     up = only_message(harness.answer(invite, status), str(status))
@@ -615,15 +654,15 @@ def test_policy_error_logs_traceback_once_and_is_always_counted(kit: KitFactory)
     for _ in range(25):
         assert only_message(harness.request("MESSAGE", "sip:bob@example.com"), "500")
     assert only_message(harness.request("OPTIONS", "sip:bob@example.com"), "500")
-    told = [fields for _, event, fields in harness.world.log.events if event == "policy failed"]
-    assert [(fields["times"], bool(fields["trace"])) for fields in told] == [
+    errors = [fields for _, event, fields in harness.world.log.events if event == "policy failed"]
+    assert [(fields["times"], bool(fields["trace"])) for fields in errors] == [
         (1, True),
         (10, False),
         (1, True),
     ]
-    assert "routing.py" in str(told[0]["trace"])
-    assert [*told[0]][:2] == ["at", "error"]
-    assert [str(fields["at"]).rpartition("/")[2] for fields in told] == [
+    assert "routing.py" in str(errors[0]["trace"])
+    assert [*errors[0]][:2] == ["at", "error"]
+    assert [str(fields["at"]).rpartition("/")[2] for fields in errors] == [
         "routing.py:5",
         "routing.py:5",
         "routing.py:4",
@@ -697,11 +736,11 @@ def test_response_timeout_applies_only_to_its_own_relay(kit: KitFactory) -> None
 
 def test_message_is_not_retransmitted_to_address_after_failover(kit: KitFactory) -> None:
     harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=1)\n")
-    places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
-    harness.world.names = {b"gw.example.net": places}
+    addresses = address("192.0.2.50:5060"), address("192.0.2.51:5060")
+    harness.world.names = {b"gw.example.net": addresses}
     harness.request("MESSAGE", "sip:1@example.com")
     harness.advance(1.1)
-    assert {datagram.to for datagram in harness.advance(0.8)} == {places[1]}
+    assert {datagram.to for datagram in harness.advance(0.8)} == {addresses[1]}
 
 
 def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: KitFactory) -> None:
@@ -717,19 +756,21 @@ def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: KitFacto
 
 def test_each_resolved_address_has_its_own_response_timeout(kit: KitFactory) -> None:
     harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')], silence=4)\n")
-    places = address("192.0.2.50:5060"), address("192.0.2.51:5060")
-    harness.world.names = {b"gw.example.net": places}
+    addresses = address("192.0.2.50:5060"), address("192.0.2.51:5060")
+    harness.world.names = {b"gw.example.net": addresses}
     first = only_message(harness.receive(INVITE), "INVITE")
     harness.advance(3)
     second = only_message(harness.answer(first, 503), "INVITE")
-    assert second.to == places[1]
+    assert second.to == addresses[1]
     assert {datagram.to for datagram in harness.advance(3.9)} == {second.to}
     assert only_message(harness.advance(0.2), "408")
 
 
-@pytest.mark.parametrize(("status", "hangs_up", "told"), [(500, False, "500"), (503, True, "487")])
+@pytest.mark.parametrize(
+    ("status", "hangs_up", "expected"), [(500, False, "500"), (503, True, "487")]
+)
 def test_only_503_fails_over_to_next_address(
-    kit: KitFactory, status: int, hangs_up: bool, told: str
+    kit: KitFactory, status: int, hangs_up: bool, expected: str
 ) -> None:
     """Any other response shows that the server is up (RFC 3263 §4.3)."""
     harness = kit("await request.relay([target_for(b'sip:1@gw.example.net')])\n")
@@ -741,7 +782,7 @@ def test_only_503_fails_over_to_next_address(
         harness.answer(invite, 180)
         harness.hang_up()
     sent = harness.answer(invite, status)
-    assert [datagram.line.partition(" ")[0] for datagram in sent] == ["ACK", told]
+    assert [datagram.line.partition(" ")[0] for datagram in sent] == ["ACK", expected]
 
 
 def test_second_address_may_ring_for_a_long_time(kit: KitFactory) -> None:
@@ -832,7 +873,10 @@ def test_api_accepts_str_or_bytes(as_given: type, tmp_path: Path) -> None:
 
 def test_target_for_accepts_str(kit: KitFactory) -> None:
     harness = kit("request.relay([target_for('sip:1@example.net', next_hop='sip:192.0.2.7')])\n")
-    assert str(only_message(harness.receive(INVITE), "INVITE")) == "192.0.2.7:5060 INVITE sip:1@example.net"
+    assert (
+        str(only_message(harness.receive(INVITE), "INVITE"))
+        == "192.0.2.7:5060 INVITE sip:1@example.net"
+    )
 
 
 def test_policy_may_use_every_status_and_log_level(kit: KitFactory) -> None:
@@ -844,17 +888,19 @@ def test_policy_may_use_every_status_and_log_level(kit: KitFactory) -> None:
         for datagram in harness.receive(INVITE)
     ]
     assert sent == [(100, False), (199, True), (699, True)]
-    said = {"call_id": b"one", "method": "own"}
-    assert harness.world.log.events == [(level, "Said", said) for level in levels]
+    fields = {"call_id": b"one", "method": "own"}
+    assert harness.world.log.events == [(level, "Said", fields) for level in levels]
 
 
 @pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
 def test_reply_accepts_str_or_bytes(kit: KitFactory, text: str) -> None:
-    words = [text.format(each) for each in ("Too many", "X: Y\\r\\n", " Why\\n")]
-    answer = only_message(kit("request.reply(486, {}, {}, {})\n".format(*words)).receive(INVITE), "486")
-    assert answer.line == "486 Too many"
-    assert answer.header("X") == "Y"
-    assert answer.message.body == b" Why\n"
+    arguments = [text.format(each) for each in ("Too many", "X: Y\\r\\n", " Why\\n")]
+    response = only_message(
+        kit("request.reply(486, {}, {}, {})\n".format(*arguments)).receive(INVITE), "486"
+    )
+    assert response.line == "486 Too many"
+    assert response.header("X") == "Y"
+    assert response.message.body == b" Why\n"
 
 
 # -- Identity and source of a request -------------------------------------------------------------
@@ -869,15 +915,22 @@ ALICE, EVE, UNKNOWN_USER = "alice@example.com", "eve@example.net", "anonymous@an
 BOB, EXTERNAL_URI, AT_BOB = "sip:bob@example.com", "sip:carol@192.0.2.9", "is_for_us is_registered"
 LOCAL_CALLER_PREDICATES = "is_from_us must_authenticate"
 PREFERRED_IDENTITY = "P-Preferred-Identity: <sip:{}>"
-CREDENTIALS_HEADER = 'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="x", response=""'
+CREDENTIALS_HEADER = (
+    'Proxy-Authorization: Digest username="a", realm="{}", nonce="1", uri="x", response=""'
+)
 
 
 @pytest.mark.parametrize(
-    ("caller", "called", "header", "seen"),
+    ("caller", "uri", "header", "seen"),
     [
         (ALICE, BOB, "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
         (ALICE, EXTERNAL_URI, "", LOCAL_CALLER_PREDICATES),
-        ("alice@192.0.2.100", "sip:bob@192.0.2.100", "", f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague"),
+        (
+            "alice@192.0.2.100",
+            "sip:bob@192.0.2.100",
+            "",
+            f"{AT_BOB} {LOCAL_CALLER_PREDICATES} is_from_colleague",
+        ),
         ("alice@192.0.2.100:9", "sip:bob@192.0.2.100", "", AT_BOB),  # not a local port
         (EVE, BOB, "", AT_BOB),
         ("eve@notexample.com", BOB, "", AT_BOB),
@@ -894,8 +947,18 @@ CREDENTIALS_HEADER = 'Proxy-Authorization: Digest username="a", realm="{}", nonc
             f"Remote-Party-ID: <sip:{ALICE}>",
             f"{LOCAL_CALLER_PREDICATES} is_anonymous has_identity",
         ),
-        (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.com"), f"{LOCAL_CALLER_PREDICATES} is_anonymous"),
-        (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("office"), f"{LOCAL_CALLER_PREDICATES} is_anonymous"),
+        (
+            UNKNOWN_USER,
+            EXTERNAL_URI,
+            CREDENTIALS_HEADER.format("example.com"),
+            f"{LOCAL_CALLER_PREDICATES} is_anonymous",
+        ),
+        (
+            UNKNOWN_USER,
+            EXTERNAL_URI,
+            CREDENTIALS_HEADER.format("office"),
+            f"{LOCAL_CALLER_PREDICATES} is_anonymous",
+        ),
         (UNKNOWN_USER, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.net"), "is_anonymous"),
         (EVE, EXTERNAL_URI, CREDENTIALS_HEADER.format("example.com"), ""),
         (EVE, "sip:112@192.0.2.9", "", "is_emergency"),
@@ -906,17 +969,19 @@ CREDENTIALS_HEADER = 'Proxy-Authorization: Digest username="a", realm="{}", nonc
         (EVE, EXTERNAL_URI, "Route: <sip:192.0.2.100;lr>", ""),
     ],
 )
-def test_request_predicates_for_caller_and_callee(tmp_path, caller, called, header, seen):
+def test_request_predicates_for_caller_and_callee(tmp_path, caller, uri, header, seen):
     settings = tmp_path / "sipherd.toml"
     options = {"listeners": ["192.0.2.100:5060"], "domains": ["example.com"]}
     name, _, value = header.partition(": ")
     headers = {name: value} if name else {}
-    for apart in ("true", "false"):
-        settings.write_text(f'[auth]\nenabled = true\nrealm = "office"\nuse_domain = {apart}\n')
+    for use_domain in ("true", "false"):
+        settings.write_text(
+            f'[auth]\nenabled = true\nrealm = "office"\nuse_domain = {use_domain}\n'
+        )
         harness = with_policy(tmp_path, PREDICATES_POLICY, settings=settings, **options)
         harness.register(BOB, "sip:bob@192.0.2.2:5060")
-        (answer,) = harness.request("INVITE", called, caller=f"sip:{caller}", headers=headers)
-        assert {*answer.message.reason.decode().split()} - {"Unknown"} == {*seen.split()}
+        (response,) = harness.request("INVITE", uri, caller=f"sip:{caller}", headers=headers)
+        assert {*response.message.reason.decode().split()} - {"Unknown"} == {*seen.split()}
 
 
 @pytest.mark.parametrize("work", ["watch(", "pick_up('bob', ", "fetch('700', "])
@@ -937,11 +1002,11 @@ def test_register_is_not_topology_hidden(kit: KitFactory) -> None:
 
 
 @pytest.mark.parametrize(
-    ("transport", "pattern", "found"),
+    ("transport", "pattern", "matches"),
     [(TLS, "alice@x", True), (TLS, "bob@x", False), (UDP, "alice@x", False), (TLS, "", True)],
 )
 def test_address_entry_matches_transport_and_pattern(
-    kit: KitFactory, transport: int, pattern: str, found: bool
+    kit: KitFactory, transport: int, pattern: str, matches: bool
 ) -> None:
     harness = kit(
         f"request.reply(299, str(request.check_source_address(1, {pattern!r}) is not None))"
@@ -951,16 +1016,16 @@ def test_address_entry_matches_transport_and_pattern(
     source = address("192.0.2.1:5061")
     if transport == TLS:
         source = address_with_transport(source, TLS, 7, b"")
-    (answer,) = harness.world.deliver(as_datagram(INVITE), source)
-    assert answer.line == f"299 {found}"
+    (response,) = harness.world.deliver(as_datagram(INVITE), source)
+    assert response.line == f"299 {matches}"
 
 
 @pytest.mark.parametrize(("port", "group"), [(5060, 7), (5061, -1)])
 def test_address_group_may_match_a_single_port(kit: KitFactory, port: int, group: int) -> None:
     harness = kit("request.reply(299, str(request.source_group))\n")
     harness.add_address(7, "192.0.2.1", port=5060)
-    answer = only_message(harness.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
-    assert answer.line == f"299 {group}"
+    response = only_message(harness.receive(INVITE, source=f"192.0.2.1:{port}"), "299")
+    assert response.line == f"299 {group}"
 
 
 def test_sql_execute_returns_number_of_changed_rows(kit: KitFactory) -> None:
@@ -980,24 +1045,26 @@ def test_sql_execute_returns_number_of_changed_rows(kit: KitFactory) -> None:
     assert harness.count("sipherd:sql_query_failures") == 1
 
 
-@pytest.mark.parametrize(("names", "shown"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())])
+@pytest.mark.parametrize(
+    ("names", "certificate_names"), [(b"a.test,b.test", ("a.test", "b.test")), (b"", ())]
+)
 def test_peer_names_come_from_tls_certificate(
-    kit: KitFactory, names: bytes, shown: tuple[str, ...]
+    kit: KitFactory, names: bytes, certificate_names: tuple[str, ...]
 ) -> None:
     harness = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
     source = address_with_transport(address("192.0.2.1:5061"), TLS, 7, names)
-    (answer,) = harness.world.deliver(as_datagram(INVITE), source)
-    assert answer.line == f"299 tls: {shown}"
+    (response,) = harness.world.deliver(as_datagram(INVITE), source)
+    assert response.line == f"299 tls: {certificate_names}"
 
 
 def test_capability_headers_appear_once_in_options_response(kit: KitFactory) -> None:
     """A header set by the policy replaces the default one (RFC 3261 §11.2)."""
     harness = kit("request.reply(200, headers=request.uri.user and 'ALLOW : OPTIONS\\r\\n')\n")
     for uri, is_own in (("sip:a@example.com", True), ("sip:example.com", False)):
-        (answer,) = harness.request("OPTIONS", uri)
-        found = [answer.message.named(name) for name in (b"Allow", b"Accept", b"Supported")]
-        assert [len(each) for each in found] == [1, 1, 1]
-        assert ((found[0] == [b"OPTIONS"]), found[1]) == (is_own, [b"application/sdp"])
+        (response,) = harness.request("OPTIONS", uri)
+        values = [response.message.named(name) for name in (b"Allow", b"Accept", b"Supported")]
+        assert [len(each) for each in values] == [1, 1, 1]
+        assert ((values[0] == [b"OPTIONS"]), values[1]) == (is_own, [b"application/sdp"])
 
 
 @pytest.mark.parametrize("end", ["drop()", "reply(486)"])
@@ -1046,6 +1113,9 @@ def test_await_gets_503_when_too_many_policies_are_suspended(kit: KitFactory) ->
 @pytest.mark.parametrize("profiles", [None, []])
 def test_validate_dialog_returns_no_dialog_with_or_without_tracking(tmp_path, profiles, to):
     """Covers an initial request and an in-dialog request for an unknown call."""
-    found = "request.validate_dialog().name, request.fix_route()"
-    kit = with_policy(tmp_path, f"request.reply(299, str(({found})))", profiles=profiles)
-    assert only_message(kit.receive(INVITE.replace("p=q", to)), "299").line == "299 ('NO_DIALOG', False)"
+    expression = "request.validate_dialog().name, request.fix_route()"
+    kit = with_policy(tmp_path, f"request.reply(299, str(({expression})))", profiles=profiles)
+    assert (
+        only_message(kit.receive(INVITE.replace("p=q", to)), "299").line
+        == "299 ('NO_DIALOG', False)"
+    )

@@ -30,15 +30,15 @@ def test_each_target_has_its_own_next_hop_listener_and_headers(tmp_path: Path) -
         ScriptedPhone("alice", ALICE).request("INVITE", "sip:100@example.com"), ALICE
     )
     names = ("X-Way", "X-Other")
-    found = {
+    options_by_target = {
         str(datagram): (datagram.listener, *map(datagram.header, names)) for datagram in sent[1:]
     }
-    assert found == {
+    assert options_by_target == {
         "192.0.2.7:5060 INVITE sip:100@example.net": (1, "1", "1"),
         "192.0.2.8:5060 INVITE sip:100@192.0.2.8": (0, None, None),
     }
-    said = {"call_id": b"alice-1", "method": "INVITE", "number": b"100"}
-    assert world.log.events == [("info", "two ways", said)]
+    fields = {"call_id": b"alice-1", "method": "INVITE", "number": b"100"}
+    assert world.log.events == [("info", "two ways", fields)]
 
 
 def test_next_hop_may_be_a_host_name_and_overrides_route(tmp_path: Path) -> None:

@@ -15,17 +15,17 @@ from tests.support.calls.world import Sent, World, address
 BOB = address("192.0.2.2:5060")
 
 
-def policy_request(here: World, **options: str) -> Request:
-    return Request(here.worker, request(**options), CALLER, 0)  # type: ignore[arg-type]
+def policy_request(node: World, **options: str) -> Request:
+    return Request(node.worker, request(**options), CALLER, 0)  # type: ignore[arg-type]
 
 
 def test_response_is_sent_only_to_source_host(tmp_path):
-    here = world(tmp_path)
+    node = world(tmp_path)
     source = address("203.0.113.5:40001")
 
     def goes_to(via: str, source: Address = source) -> str:
-        made = Request(here.worker, request(vias=(via,)), source, 0)
-        return made.reply_address().hostport.decode()
+        received = Request(node.worker, request(vias=(via,)), source, 0)
+        return received.reply_address().hostport.decode()
 
     assert goes_to("203.0.113.5:5062;branch=z9hG4bKa") == "203.0.113.5:5062"
     assert goes_to("203.0.113.5;branch=z9hG4bKa") == "203.0.113.5:5060"
@@ -40,12 +40,14 @@ def test_response_is_sent_only_to_source_host(tmp_path):
 
 
 def test_only_first_final_response_is_sent(tmp_path):
-    here = world(tmp_path)
-    asked = policy_request(here, headers="Record-Route: <sip:192.0.2.60;lr>|Timestamp: 54|Subject: x")
-    asked.reply(180)
-    asked.reply(404, "Nobody", b"X-Why: because\r\n", b"a body")
-    asked.reply(200)
-    first, second = here.collect()
+    node = world(tmp_path)
+    received = policy_request(
+        node, headers="Record-Route: <sip:192.0.2.60;lr>|Timestamp: 54|Subject: x"
+    )
+    received.reply(180)
+    received.reply(404, "Nobody", b"X-Why: because\r\n", b"a body")
+    received.reply(200)
+    first, second = node.collect()
     assert first.message.status == 180
     assert second.message.to_tag == first.message.to_tag != b""
     lines = request().data.split(b"\r\n")[1:6]  # Via to CSeq
@@ -54,9 +56,9 @@ def test_only_first_final_response_is_sent(tmp_path):
     assert second.data.split(b"\r\n") == [b"SIP/2.0 404 Nobody", *lines, *more]
 
 
-def relayed(here: World, **options: str) -> tuple[int, list[Sent]]:
-    outcome = policy_request(here, **options).relay([target_for(b"sip:bob@192.0.2.2")])
-    return outcome.status, here.collect()
+def relayed(node: World, **options: str) -> tuple[int, list[Sent]]:
+    outcome = policy_request(node, **options).relay([target_for(b"sip:bob@192.0.2.2")])
+    return outcome.status, node.collect()
 
 
 @pytest.mark.parametrize(
@@ -72,8 +74,8 @@ def relayed(here: World, **options: str) -> tuple[int, list[Sent]]:
     ],
 )
 def test_outcome_has_status_sent_to_caller(tmp_path, options, status):
-    told, sent = relayed(world(tmp_path), **options)
-    assert told == status
+    outcome_status, sent = relayed(world(tmp_path), **options)
+    assert outcome_status == status
     if status:
         assert [one.message.status for one in sent] == [status]
     else:
@@ -81,17 +83,17 @@ def test_outcome_has_status_sent_to_caller(tmp_path, options, status):
 
 
 def test_full_worker_sends_503_before_creating_transaction(tmp_path):
-    here = World(tmp_path, capacity=1)
-    told, sent = relayed(here)
-    assert told == 503
+    node = World(tmp_path, capacity=1)
+    outcome_status, sent = relayed(node)
+    assert outcome_status == 503
     assert sent[0].message.named(b"Retry-After") == [b"5"]
-    assert here.remaining_state() == (0, 0, 0)
+    assert node.remaining_state() == (0, 0, 0)
 
 
 def test_relay_to_no_targets_yields_480(tmp_path):
-    here = world(tmp_path)
-    assert policy_request(here).relay([]).status == 480
-    assert [datagram.message.status for datagram in here.collect()] == [100, 480]
+    node = world(tmp_path)
+    assert policy_request(node).relay([]).status == 480
+    assert [datagram.message.status for datagram in node.collect()] == [100, 480]
 
 
 @pytest.mark.parametrize("options", [{}, {"profiles": []}])
@@ -106,15 +108,15 @@ def test_relay_to_no_targets_after_failed_relay_yields_480(tmp_path, options):
 
 
 def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
-    here = world(tmp_path)
-    answered = policy_request(here)
+    node = world(tmp_path)
+    answered = policy_request(node)
     answered.reply(404)
     assert answered.relay().status == 404
-    dropped = policy_request(here)
+    dropped = policy_request(node)
     dropped.drop()
     assert dropped.relay().status == 500
     dropped.reply(200)
-    assert [datagram.message.status for datagram in here.collect()] == [404]
+    assert [datagram.message.status for datagram in node.collect()] == [404]
 
 
 def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
@@ -130,15 +132,15 @@ def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
     async def curious(request: Request) -> None:
         raise BadMessage("Contact: no URI", 400)
 
-    here = world(tmp_path)
-    policy_request(here).run(curious)
-    (sent,) = here.collect()
+    node = world(tmp_path)
+    policy_request(node).run(curious)
+    (sent,) = node.collect()
     assert sent.data.startswith(b"SIP/2.0 400 Contact: no URI\r\n")
-    assert here.count("sipherd:policy_errors") == 0
+    assert node.count("sipherd:policy_errors") == 0
 
 
 @pytest.mark.parametrize(
-    ("caller", "said"),
+    ("caller", "expected"),
     [
         ("sip:alice@example.com", "True True"),
         ("SIPS:alice@example.com", "True True"),
@@ -148,14 +150,14 @@ def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
         ("sip:alice@notexample.com", "False False"),
     ],
 )
-def test_is_from_colleague_implies_is_from_us(tmp_path, caller, said):
-    asked = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
-    sent = with_policy(tmp_path, asked).request("OPTIONS", "sip:bob@example.com", caller=caller)
-    assert sent[-1].line == f"200 {said}"
+def test_is_from_colleague_implies_is_from_us(tmp_path, caller, expected):
+    body = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
+    sent = with_policy(tmp_path, body).request("OPTIONS", "sip:bob@example.com", caller=caller)
+    assert sent[-1].line == f"200 {expected}"
 
 
 @pytest.mark.parametrize(
-    ("step", "said"),
+    ("step", "expected"),
     [
         ("reply(200, str(request.remove_identity()))", "200 2"),
         ("reply(699, 'x')", "699 x"),
@@ -166,7 +168,7 @@ def test_is_from_colleague_implies_is_from_us(tmp_path, caller, said):
         ("reply(200, str(len(request.lookup('sip:deaf@example.com'))))", "200 0"),
     ],
 )
-def test_response_for_single_policy_call(tmp_path, step, said):
+def test_response_for_single_policy_call(tmp_path, step, expected):
     kit = with_policy(
         tmp_path, f"request.save() if request.method == 'REGISTER' else request.{step}"
     )
@@ -174,7 +176,7 @@ def test_response_for_single_policy_call(tmp_path, step, said):
         phone = {"Contact": "<sip:x@192.0.2.2>", "Allow": methods}
         kit.request("REGISTER", "sip:example.com", to=f"sip:{user}@example.com", headers=phone)
     names = dict.fromkeys(("P-Asserted-Identity", "Remote-Party-ID"), "<sip:a@b>")
-    assert kit.request("MESSAGE", "sip:x@example.com", headers=names)[-1].line.startswith(said)
+    assert kit.request("MESSAGE", "sip:x@example.com", headers=names)[-1].line.startswith(expected)
 
 
 @pytest.mark.parametrize(
@@ -193,11 +195,13 @@ def test_peer_names_lists_all_certificate_names(tmp_path):
     assert Request(world(tmp_path).worker, request(), source, 0).peer_names == ("a", "b", "c")
 
 
-TWO_GATEWAYS = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}}
+TWO_GATEWAYS = {
+    "c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n}"} for n in ("50", "51")}}
+}
 
 
 @pytest.mark.parametrize(
-    ("option", "status", "then"),
+    ("option", "status", "expected"),
     [
         ("", 503, ["192.0.2.51:5060 INVITE"]),
         ("at_most=1", 503, []),
@@ -206,13 +210,13 @@ TWO_GATEWAYS = {"c": {"order": "listed", "members": {n: {"uri": f"sip:192.0.2.{n
         ("silence=0.3", 0, ["192.0.2.51:5060 INVITE"]),
     ],
 )
-def test_relay_to_options_control_failover(tmp_path, option, status, then):
+def test_relay_to_options_control_failover(tmp_path, option, status, expected):
     kit = with_policy(tmp_path, f"await request.relay_to(b'c', {option})", gateways=TWO_GATEWAYS)
     invite = kit.request("INVITE", "sip:1@example.com")[-1]
     sent = (kit.answer(invite, status) if status else []) + kit.advance(0.4)
     assert [str(datagram)[:22] for datagram in sent if datagram.line[:6] in ("INVITE", "CANCEL")][
         :1
-    ] == then
+    ] == expected
 
 
 def test_routes_use_number_changed_by_policy(tmp_path):
@@ -222,8 +226,8 @@ def test_routes_use_number_changed_by_policy(tmp_path):
 
 
 def test_from_with_local_host_but_other_port_is_not_local(tmp_path):
-    asked = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
-    kit = with_policy(tmp_path, asked, listeners=("192.0.2.100:5070",))
+    body = "request.reply(200, f'{request.is_from_colleague} {request.is_from_us}')"
+    kit = with_policy(tmp_path, body, listeners=("192.0.2.100:5070",))
     sent = kit.request("OPTIONS", "sip:bob@192.0.2.100:5070", caller="sip:alice@192.0.2.100")
     assert sent[-1].line == "200 False False"
 

@@ -29,13 +29,13 @@ def kit(tmp_path: Path) -> PolicyKit:
 
 def run(kit: PolicyKit, work: Callable[[Server], Awaitable[object]]) -> list[object]:
     """Start `work` and return a list that receives its result when it finishes."""
-    came: list[object] = []
+    results: list[object] = []
 
-    async def noted(server: Server) -> None:
-        came.append(await work(server))
+    async def run_and_store(server: Server) -> None:
+        results.append(await work(server))
 
-    Task(kit.world.worker).start(noted)
-    return came
+    Task(kit.world.worker).start(run_and_store)
+    return results
 
 
 def test_task_can_sleep_and_run_sql_and_http_queries(kit):
@@ -47,10 +47,10 @@ def test_task_can_sleep_and_run_sql_and_http_queries(kit):
         rows = (await server.sql_query("SELECT host FROM banned")).rows
         return rows, (await server.http_get("http://192.0.2.80/bans")).json()
 
-    came = run(kit, work)
-    assert came == []
+    results = run(kit, work)
+    assert results == []
     kit.advance(2)
-    assert came == [([{"host": b"192.0.2.9"}], ["192.0.2.8"])]
+    assert results == [([{"host": b"192.0.2.9"}], ["192.0.2.8"])]
 
 
 def test_http_get_fails_when_lookups_are_disabled(kit):
@@ -112,16 +112,16 @@ def test_awaiting_unstarted_pending_is_an_error(kit):
 
 def test_task_for_another_node_does_not_block_other_tasks(kit):
     @every(30 * 86_400, tag="vip")
-    async def theirs(server: Server) -> None:
+    async def remote_task(server: Server) -> None:
         server.count("theirs")
 
     @every(2.5)
-    async def ours(server: Server) -> None:
+    async def local_task(server: Server) -> None:
         server.count("ours", 2)
 
     runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 1)
     works = PeriodicJobs(kit.world.worker, runs, lambda row: True, lambda tag: False)
-    works.set_jobs([every(1, "vip")(theirs), ours])
+    works.set_jobs([every(1, "vip")(remote_task), local_task])
     for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):
         works.run_due_jobs()
         assert kit.world.worker.features[PolicyServices].custom_counters == {"ours": counted}

@@ -69,12 +69,12 @@ class Recorder(ManualCluster):
             )
         self.commit(LOCATION, user + b"@example.com", encode([binding]))
 
-    def call(self, key: bytes, ways: tuple[float, ...]) -> None:
+    def call(self, key: bytes, choices: tuple[float, ...]) -> None:
         body = None
-        for way in ways:
+        for choice in choices:
             self.now += 1
             version = (WALL + self.now) << 16
-            body = next_record(body, way, version, 1, bytes([*key[:8], 0, 0, 0, 7, 1, 0, 0, 0]))
+            body = next_record(body, choice, version, 1, bytes([*key[:8], 0, 0, 0, 7, 1, 0, 0, 0]))
         assert body is not None
         self.commit(DIALOGS, key + b"\0from-tag", body)
 
@@ -116,16 +116,16 @@ def record() -> tuple[list[bytes], str]:
 
 def drop_surplus_heartbeats(frames: list[bytes]) -> list[bytes]:
     """Return the frames without surplus heartbeats that differ only in their clocks."""
-    kept: list[bytes] = []
+    remaining: list[bytes] = []
     same: dict[bytes, int] = {}
     for data in frames:
         if data[3] == FrameKind.HEARTBEAT:
-            said = decode(data).body[16:]  # skip the clock fields
-            same[said] = same.get(said, 0) + 1
-            if same[said] > MAX_HEARTBEATS:
+            body = decode(data).body[16:]  # skip the clock fields
+            same[body] = same.get(body, 0) + 1
+            if same[body] > MAX_HEARTBEATS:
                 continue
-        kept.append(data)
-    return kept
+        remaining.append(data)
+    return remaining
 
 
 def result(cluster: Cluster) -> str:
@@ -143,7 +143,11 @@ class Player:
 
     def __init__(self) -> None:
         settings = ClusterProtocolSettings(
-            node=2, peers=(1,), tables=tuple(CODECS), tags=("vip",), secret_fingerprint=SECRET_FINGERPRINT
+            node=2,
+            peers=(1,),
+            tables=tuple(CODECS),
+            tags=("vip",),
+            secret_fingerprint=SECRET_FINGERPRINT,
         )
         self.store = MemoryStore(1_000)
         self.cluster = Cluster(settings, self.store, HybridClock(), 1)
@@ -197,14 +201,14 @@ class Player:
         """Return the frame with its request ID replaced by that of the current request."""
         if data[3] not in RESPONSE_KINDS:
             return data
-        asked = self.request_ids[
+        request_id = self.request_ids[
             FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SNAPSHOT_REQUEST
         ]
         at = int.from_bytes(data[4:6], "little")
-        body = asked + data[at + CHANGE_BATCH_HEADER_STRUCT.size :]
+        body = request_id + data[at + CHANGE_BATCH_HEADER_STRUCT.size :]
         head = data[:36] + zlib.crc32(body).to_bytes(4, "little")
-        further = data[FRAME_HEADER_BYTES:at]
-        return head + zlib.crc32(head).to_bytes(4, "little") + further + body
+        extra_header = data[FRAME_HEADER_BYTES:at]
+        return head + zlib.crc32(head).to_bytes(4, "little") + extra_header + body
 
 
 def load(name: str) -> tuple[list[bytes], str]:
@@ -218,8 +222,8 @@ def save(name: str, frames: list[bytes], final_state: str) -> None:
     """Write a recording to its file."""
     lines = [final_state]
     for data in frames:
-        known = data[3] in FrameKind.__members__.values()
-        kind = FrameKind(data[3]).name if known else str(data[3])
+        is_known = data[3] in FrameKind.__members__.values()
+        kind = FrameKind(data[3]).name if is_known else str(data[3])
         lines.append(f"{kind} {base64.b64encode(zlib.compress(data, 9)).decode()}")
     (PROGRAM_DIRECTORY / name).write_text("\n".join(lines) + "\n", encoding="ascii")
 

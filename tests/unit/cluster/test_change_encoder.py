@@ -21,33 +21,35 @@ def key_of(number: int) -> bytes:
     return b"sip:gateway%d" % number
 
 
-def encoder_with(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40) -> ChangeEncoder:
+def encoder_with(
+    states: list[tuple[int, bytes, bytes | None]], start: int = 2**40
+) -> ChangeEncoder:
     """Return an encoder that has been given `states` in one iteration."""
-    telling = ChangeEncoder(AntiEntropyDigests(), CODECS, set())
-    take(telling, states, start)
-    return telling
+    encoder = ChangeEncoder(AntiEntropyDigests(), CODECS, set())
+    take(encoder, states, start)
+    return encoder
 
 
-def take(telling: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
-    telling.begin_collecting_changes(start)
+def take(encoder: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
+    encoder.begin_collecting_changes(start)
     for table, key, body in states:
-        telling.set_current_record(table, key)
-        telling.add_record_if_changed(body)
+        encoder.set_current_record(table, key)
+        encoder.add_record_if_changed(body)
 
 
-def encoded_records(telling: ChangeEncoder) -> list[ReplicatedRecord]:
+def encoded_records(encoder: ChangeEncoder) -> list[ReplicatedRecord]:
     """Return the records of all batches, asserting that the batches have no gaps."""
     found: list[ReplicatedRecord] = []
-    after = telling.first_backlog_position
-    while after in telling.batches:
-        upto, body, body_sum, records, _ = telling.batches[after]
+    after = encoder.first_backlog_position
+    while after in encoder.batches:
+        upto, body, body_sum, records, _ = encoder.batches[after]
         assert CHANGE_BATCH_HEADER_STRUCT.unpack_from(body) == (after,)
         assert crc32(body) == body_sum
-        here = decode_records(body, CHANGE_BATCH_HEADER_STRUCT.size)
-        assert len(here) == records
-        found += here
+        batch = decode_records(body, CHANGE_BATCH_HEADER_STRUCT.size)
+        assert len(batch) == records
+        found += batch
         after = upto
-    assert after == telling.first_backlog_position + telling.change_count
+    assert after == encoder.first_backlog_position + encoder.change_count
     return found
 
 
@@ -61,25 +63,25 @@ def phone(version: int, call_id: bytes = b"c") -> bytes:
 def test_new_changes_are_encoded_in_order_and_logged():
     bodies = [encode_live_record(number, 1, b"state") for number in range(1, 5)]
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
-    telling = encoder_with([*states, states[0], states[3]])
-    notes = telling.finish_collecting_changes()
-    assert encoded_records(telling) == states
-    assert telling.change_count == 4
-    assert decode_backlog_entries(notes, 0, 9) == [
+    encoder = encoder_with([*states, states[0], states[3]])
+    changes = encoder.finish_collecting_changes()
+    assert encoded_records(encoder) == states
+    assert encoder.change_count == 4
+    assert decode_backlog_entries(changes, 0, 9) == [
         (DESTINATIONS, key_of(number)) for number in range(4)
     ]
-    assert decode_backlog_entries(notes, 2, 1) == [(DESTINATIONS, key_of(2))]
+    assert decode_backlog_entries(changes, 2, 1) == [(DESTINATIONS, key_of(2))]
 
 
 def test_purged_record_is_not_replicated():
-    telling = encoder_with([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
-    take(telling, [(DESTINATIONS, key_of(1), None)], 8)
-    assert (telling.finish_collecting_changes(), telling.change_count, telling.batches) == (
+    encoder = encoder_with([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
+    take(encoder, [(DESTINATIONS, key_of(1), None)], 8)
+    assert (encoder.finish_collecting_changes(), encoder.change_count, encoder.batches) == (
         b"",
         0,
         {},
     )
-    assert telling.digests.root_digest == 0
+    assert encoder.digests.root_digest == 0
 
 
 def test_batch_is_limited_to_batch_records():
@@ -87,11 +89,11 @@ def test_batch_is_limited_to_batch_records():
         (DESTINATIONS, key_of(n), encode_live_record(n, 1, b""))
         for n in range(1, bounds.MAX_REPLICATION_BATCH_RECORDS + 2)
     ]
-    telling = encoder_with(list(states))
-    telling.finish_collecting_changes()
-    ends = [batch[0] - telling.first_backlog_position for batch in telling.batches.values()]
+    encoder = encoder_with(list(states))
+    encoder.finish_collecting_changes()
+    ends = [batch[0] - encoder.first_backlog_position for batch in encoder.batches.values()]
     assert ends == [bounds.MAX_REPLICATION_BATCH_RECORDS, bounds.MAX_REPLICATION_BATCH_RECORDS + 1]
-    assert encoded_records(telling) == states
+    assert encoded_records(encoder) == states
 
 
 def test_a_batch_ends_with_the_record_that_fills_it():
@@ -99,38 +101,38 @@ def test_a_batch_ends_with_the_record_that_fills_it():
     # two records fill a batch exactly
     large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - heads)
     states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
-    telling = encoder_with(list(states))
-    telling.finish_collecting_changes()
-    assert [batch[3] for batch in telling.batches.values()] == [2, 2, 1]
-    assert encoded_records(telling) == states
+    encoder = encoder_with(list(states))
+    encoder.finish_collecting_changes()
+    assert [batch[3] for batch in encoder.batches.values()] == [2, 2, 1]
+    assert encoded_records(encoder) == states
 
 
 def test_disabled_table_advances_the_position_but_sends_no_records():
-    telling = ChangeEncoder(AntiEntropyDigests(), CODECS, {DESTINATIONS})
+    encoder = ChangeEncoder(AntiEntropyDigests(), CODECS, {DESTINATIONS})
     states = [
         (DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state")),
         (LOCATION, b"alice@example.com", phone(5)),
     ]
-    take(telling, list(states), 0)
-    telling.finish_collecting_changes()
-    assert telling.change_count == 2
-    assert encoded_records(telling) == states[1:]
+    take(encoder, list(states), 0)
+    encoder.finish_collecting_changes()
+    assert encoder.change_count == 2
+    assert encoded_records(encoder) == states[1:]
 
 
 def test_refresh_is_brief_once_its_strings_were_sent():
     alice = b"alice@example.com"
-    telling = encoder_with([(LOCATION, alice, phone(5))])
-    telling.finish_collecting_changes()
-    assert [body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(telling)] == [
+    encoder = encoder_with([(LOCATION, alice, phone(5))])
+    encoder.finish_collecting_changes()
+    assert [body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(encoder)] == [
         False
     ]
-    for version, call_id, brief in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
-        take(telling, [(LOCATION, alice, phone(version, call_id))], version)
-        telling.finish_collecting_changes()
+    for version, call_id, is_delta in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
+        take(encoder, [(LOCATION, alice, phone(version, call_id))], version)
+        encoder.finish_collecting_changes()
         assert [
-            body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(telling)
-        ] == [brief]
-        assert [batch[4] for batch in telling.batches.values()] == [brief]
+            body[0] == DELTA_RECORD_FORMAT_VERSION for _, _, body in encoded_records(encoder)
+        ] == [is_delta]
+        assert [batch[4] for batch in encoder.batches.values()] == [is_delta]
 
 
 def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
@@ -138,12 +140,12 @@ def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
         b"%d@example.com" % number for number in range(bounds.MAX_REPLICATION_BATCH_RECORDS + 1)
     ]
     disabled: set[int] = set()
-    telling, counted = ChangeEncoder(AntiEntropyDigests(), CODECS, disabled), []
+    encoder, counted = ChangeEncoder(AntiEntropyDigests(), CODECS, disabled), []
     for version in (5, 6, 7):
         disabled |= {LOCATION} if version == 7 else set()
-        take(telling, [(LOCATION, user, phone(version)) for user in users], 0)
-        telling.finish_collecting_changes()
-        counted.append([batch[4] for batch in telling.batches.values()])
+        take(encoder, [(LOCATION, user, phone(version)) for user in users], 0)
+        encoder.finish_collecting_changes()
+        counted.append([batch[4] for batch in encoder.batches.values()])
     assert counted == [[0, 0], [bounds.MAX_REPLICATION_BATCH_RECORDS, 1], [0, 0]]
 
 
@@ -270,12 +272,12 @@ def test_record_last_changed_by_a_peer_is_sent_in_full(pair):
 def test_brief_record_in_a_snapshot_is_rejected(pair):
     refresh(pair)
     link, cluster = pair.clusters[2].link_by_peer[1], pair.clusters[2]
-    form = pair.stores[1].codecs[LOCATION]
+    codec = pair.stores[1].codecs[LOCATION]
     whole = stored_record(pair, 1)
-    brief = form.encode_delta(whole, form.hash_static_part(whole))
+    delta = codec.encode_delta(whole, codec.hash_static_part(whole))
     assert (
         cluster.replication.apply_records(
-            link, [(LOCATION, b"bob@example.com", brief)], pair.wall(2)
+            link, [(LOCATION, b"bob@example.com", delta)], pair.wall(2)
         )
         < 0
     )

@@ -76,8 +76,8 @@ def test_lost_quota_assignments_are_retransmitted():
 def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, monkeypatch):
     monkeypatch.setattr("proxy.limits.bounds.MAX_SHARED_COUNTS_PER_FRAME", in_a_frame)
     cluster = Nodes(3)
-    for places in cluster.quotas.values():
-        places.limits = {NORTH: 3, b"south": 6}
+    for quotas in cluster.quotas.values():
+        quotas.limits = {NORTH: 3, b"south": 6}
     cluster.frame_filter = lose(FrameKind.QUOTA_ASSIGNMENT)
     cluster.run(SOON_MS, 50)
     cluster.frame_filter = deliver_all
@@ -94,13 +94,13 @@ def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
         GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
     )
     session = cluster.clusters[2].quota_coordinator._quota_session_id
-    told = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
-    cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, told.encode())
-    (said,) = (
+    report = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
+    cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, report.encode())
+    (assignment,) = (
         QuotaAssignmentMessage.decode(decode(data).body)
         for _, _, data in cluster.clusters[1].drain_outbox()
     )
-    assert said == QuotaAssignmentMessage(
+    assert assignment == QuotaAssignmentMessage(
         session, (QuotaAssignment(b"new", 1, 4), QuotaAssignment(b"newer", 1, 4))
     )
 
@@ -124,14 +124,14 @@ def test_stale_quota_assignments_are_ignored():
             cluster.run(100)
         cluster.quotas[number].calls.clear()
     shares = cluster.north_quotas()
-    orders = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
-    said = [
+    assignments = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
+    assigned = [
         order.quota
-        for each in orders
+        for each in assignments
         for order in QuotaAssignmentMessage.decode(each.body).assignments
     ]
-    assert len({*said}) > 1
-    for frame in orders:
+    assert len({*assigned}) > 1
+    for frame in assignments:
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert cluster.north_quotas() == shares
 
@@ -144,18 +144,18 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     assert sum(cluster.north_quotas()) == CHANNELS
     cluster.run(3 * SOON_MS, 100)
     assert cluster.north_quotas() == [CHANNELS, CHANNELS]
-    former = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
+    old_assignments = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
     cluster.frame_filter = deliver_all
     cluster.run(3 * SOON_MS)
     shares = cluster.north_quotas()
     assert sum(shares) == CHANNELS
-    for frame in former:
+    for frame in old_assignments:
         allotting = QuotaAssignmentMessage.decode(frame.body)
-        orders = tuple(
+        assignments = tuple(
             assignment._replace(serial_number=99, quota=CHANNELS)
             for assignment in allotting.assignments
         )
-        frame.body = allotting._replace(assignments=orders).encode()
+        frame.body = allotting._replace(assignments=assignments).encode()
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert cluster.north_quotas() == shares, "outdated assignments are ignored"
 
@@ -179,11 +179,13 @@ def test_lowest_of_three_leaders_is_followed_at_once():
     cluster.run(SOON_MS, 50)
     third = cluster.clusters[3]
     for number in (2, 1):
-        told = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
-        cluster.inject_frame(FrameKind.QUOTA_REPORT, number, 3, told.encode())
+        report = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
+        cluster.inject_frame(FrameKind.QUOTA_REPORT, number, 3, report.encode())
     cluster.run(100, 50)
     followed = [
-        what for event, what in third.drain_log_events() if event == "gateway quota leader changed"
+        detail
+        for event, detail in third.drain_log_events()
+        if event == "gateway quota leader changed"
     ]
     assert followed == ["node 3 assigns the quotas", "node 1 assigns the quotas"]
 
@@ -193,8 +195,10 @@ def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
     cluster = Nodes(3)
     cluster.run(SOON_MS)
     before = cluster.north_quotas()[1]
-    for gone in ({1}, {1, 3}):
-        cluster.frame_filter = lambda source, target, frame, gone=gone: not gone & {source, target}
+    for unreachable in ({1}, {1, 3}):
+        cluster.frame_filter = lambda source, target, frame, unreachable=unreachable: (
+            not unreachable & {source, target}
+        )
         cluster.run(LEASE_MS // 2 + 2 * SOON_MS, 100)
     assert cluster.north_quotas()[1] == before
     cluster.run(LEASE_MS // 2, 100)
@@ -232,19 +236,19 @@ def test_calls_of_a_node_never_seen_keep_their_channels():
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON_MS, 50)
-    session, places = cluster.clusters[2].quota_coordinator._quota_session_id, cluster.quotas[2]
-    assert places.call(NORTH)
+    session, quotas = cluster.clusters[2].quota_coordinator._quota_session_id, cluster.quotas[2]
+    assert quotas.call(NORTH)
     cluster.inject_frame(
         FrameKind.QUOTA_ASSIGNMENT,
         1,
         2,
         QuotaAssignmentMessage(session, (QuotaAssignment(NORTH, 99, 0),)).encode(),
     )
-    (told,) = (
+    (report,) = (
         QuotaReportMessage.decode(decode(data).body)
         for _, _, data in cluster.clusters[2].drain_outbox()
     )
-    assert [gateway.channel_demand for gateway in told.gateway_reports] == [ChannelDemand(0, 1)]
+    assert [gateway.channel_demand for gateway in report.gateway_reports] == [ChannelDemand(0, 1)]
 
 
 def test_report_of_the_latest_session_wins():
@@ -254,8 +258,8 @@ def test_report_of_the_latest_session_wins():
         entry = GatewayQuotaReport(
             NORTH, 90 - 10 * session, CHANNELS, ChannelDemand(calls, calls), 0
         )
-        told = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
-        cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, told.encode())
+        report = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
+        cluster.inject_frame(FrameKind.QUOTA_REPORT, 2, 1, report.encode())
         assert cluster.north_quotas()[0] <= CHANNELS - 5
     assert (
         cluster.clusters[1]
@@ -270,9 +274,9 @@ def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster.run(SOON_MS)
     shares = cluster.north_quotas()
     session = cluster.clusters[2].quota_coordinator._quota_session_id
-    orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
+    assignments = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, CHANNELS)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
-        body = QuotaAssignmentMessage(session - ago, orders).encode()
+        body = QuotaAssignmentMessage(session - ago, assignments).encode()
         frame = Frame(FrameKind.QUOTA_ASSIGNMENT, 1, sender, 2, cluster.epochs[sender], 0, body)
         cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert (cluster.north_quotas() != shares) == is_taken
@@ -343,11 +347,11 @@ def test_clusterer_restart_never_oversubscribes_the_gateway():
 
 def test_node_gets_no_quota_until_its_calls_are_known():
     cluster = Nodes()
-    known = cluster.quotas[2].gateway_usage
-    cluster.quotas[2].gateway_usage = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
+    original_usage = cluster.quotas[2].gateway_usage
+    cluster.quotas[2].gateway_usage = lambda lost_nodes: None  # type: ignore[method-assign,assignment,return-value]
     cluster.run(SOON_MS)
     assert cluster.north_quotas()[1] == 0
-    cluster.quotas[2].gateway_usage = known  # type: ignore[method-assign]
+    cluster.quotas[2].gateway_usage = original_usage  # type: ignore[method-assign]
     cluster.run(2 * SOON_MS)
     assert sum(cluster.north_quotas()) == CHANNELS
 
@@ -406,7 +410,11 @@ def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one,)))  # stale report
     assert not peer.follows_leader(1, 7)
     peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(gateway_name=b"south"),)))
-    assert [peer.follows_leader(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
+    assert [peer.follows_leader(*sender) for sender in ((1, 7), (1, 8), (2, 7))] == [
+        True,
+        False,
+        False,
+    ]
     peer.assignment_by_gateway[NORTH] = QuotaAssignment(NORTH, 4, 9)
     assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
     # stale report
@@ -458,8 +466,8 @@ def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
         Nodes(),
         {b"%d" % number: 2 for number in range(MAX_SHARED_COUNTS_PER_FRAME + 1)},
     )
-    for places in cluster.quotas.values():
-        places.limits = limits
+    for quotas in cluster.quotas.values():
+        quotas.limits = limits
     cluster.run(900, 100)
     assert [each.quota_by_gateway for each in cluster.quotas.values()] == [
         dict.fromkeys(limits, 1)
@@ -490,7 +498,7 @@ def test_node_without_gateways_takes_no_part(number):
 
 
 @pytest.mark.parametrize(
-    ("places", "needs", "shares"),
+    ("channels", "needs", "shares"),
     [
         (30, [ChannelDemand(0, 0), ChannelDemand(0, 0)], [15, 15]),
         (31, [ChannelDemand(0, 0), ChannelDemand(16, 0), ChannelDemand(0, 0)], [10, 11, 10]),
@@ -519,8 +527,8 @@ def test_node_without_gateways_takes_no_part(number):
         (5, [], []),
     ],
 )
-def test_channels_are_divided_by_demand(places, needs, shares):
-    assert compute_desired_quotas(places, needs) == shares
+def test_channels_are_divided_by_demand(channels, needs, shares):
+    assert compute_desired_quotas(channels, needs) == shares
 
 
 def test_channels_still_held_by_others_are_not_assigned():
@@ -536,17 +544,18 @@ def test_quotas_never_exceed_the_limit_for_random_demand():
             ChannelDemand(chance.randrange(12), chance.randrange(12), chance.randrange(3))
             for _ in range(chance.randint(1, 5))
         ]
-        places = chance.randrange(50)
-        shares, given = (
-            compute_desired_quotas(places, needs),
-            compute_grantable_quotas(places, needs),
+        channels = chance.randrange(50)
+        shares, quotas = (
+            compute_desired_quotas(channels, needs),
+            compute_grantable_quotas(channels, needs),
         )
         calls = [need.active_calls for need in needs]
-        if sum(calls) <= places:
-            assert sum(map(max, shares, calls)) == places
-        assert sum(shares) <= places
-        held = sum(need.reserved_channels for need in needs)
+        if sum(calls) <= channels:
+            assert sum(map(max, shares, calls)) == channels
+        assert sum(shares) <= channels
+        reserved = sum(need.reserved_channels for need in needs)
         more = sum(
-            max(0, share - need.reserved_channels) for share, need in zip(given, needs, strict=True)
+            max(0, share - need.reserved_channels)
+            for share, need in zip(quotas, needs, strict=True)
         )
-        assert held + more <= max(held, places)
+        assert reserved + more <= max(reserved, channels)

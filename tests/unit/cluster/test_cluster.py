@@ -76,7 +76,7 @@ def test_change_is_acknowledged_after_the_commit(pair):
     pair.frame_filter = lambda s, t, frame: order.append(FrameKind(frame.kind).name) is None
     pair.put(1, b"call")
     pair.run(20)
-    assert [what for what in order if what in ("commit", "ACK")] == ["commit", "ACK"]
+    assert [step for step in order if step in ("commit", "ACK")] == ["commit", "ACK"]
 
 
 def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
@@ -122,9 +122,9 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
 
 def drop_every_third(trio: ManualCluster) -> None:
     """Drop every third snapshot frame."""
-    turns = itertools.cycle((True, True, False))
+    pattern = itertools.cycle((True, True, False))
     kinds = FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END
-    trio.frame_filter = lambda source, target, frame: frame.kind not in kinds or next(turns)
+    trio.frame_filter = lambda source, target, frame: frame.kind not in kinds or next(pattern)
 
 
 @pytest.mark.parametrize(
@@ -180,14 +180,14 @@ def test_interrupted_snapshot_still_completes(happens):
         )
 
 
-@pytest.mark.parametrize("is_asked", [False, True])
-def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
+@pytest.mark.parametrize("has_requested", [False, True])
+def test_node_removed_by_one_peer_syncs_with_the_others(has_requested):
     trio = ManualCluster(3)
     trio.run(7_000, 50)
     trio.put(1, b"before")
     trio.run(100)
     joiner = trio.boot(2)
-    while is_asked and joiner.anti_entropy.incoming_snapshot is None:
+    while has_requested and joiner.anti_entropy.incoming_snapshot is None:
         trio.run(2, 2)
     trio.clusters[1].set_peers((3,), {})
     trio.run(20_000, 50)
@@ -272,14 +272,14 @@ def test_frames_for_an_earlier_sync_request_are_ignored():
     assert not donor.is_transferring_snapshot
 
 
-@pytest.mark.parametrize("how", ["ring overrun", "table out"])
-def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
+@pytest.mark.parametrize("cause", ["ring overrun", "table out"])
+def test_change_missed_during_a_snapshot_is_fetched_by_the_next(cause):
     """The current snapshot has already passed the record."""
     pair, _, joiner = start_node_with_large_snapshot()
     while joiner.incoming_snapshot is None or not joiner.incoming_snapshot.record_count:
         pair.run(2, 2)
-    pair.stores[1].overrun = how == "ring overrun"
-    pair.clusters[2].set_table_replication(DESTINATIONS, how != "table out", pair.now)
+    pair.stores[1].overrun = cause == "ring overrun"
+    pair.clusters[2].set_table_replication(DESTINATIONS, cause != "table out", pair.now)
     pair.put(1, b"call0", b"new")
     pair.run(2, 2)
     pair.clusters[2].set_table_replication(DESTINATIONS, True, pair.now)
@@ -314,8 +314,8 @@ def test_removed_peer_gets_no_snapshot(pair):
     assert not pair.clusters[1].anti_entropy.is_transferring_snapshot
 
 
-@pytest.mark.parametrize(("has", "answer"), [(0, FrameKind.WELCOME), (1, FrameKind.DATA)])
-def test_peer_behind_the_backlog_must_resync(has, answer):
+@pytest.mark.parametrize(("has", "response_kind"), [(0, FrameKind.WELCOME), (1, FrameKind.DATA)])
+def test_peer_behind_the_backlog_must_resync(has, response_kind):
     pair = ManualCluster(backlog_capacity=2)
     pair.run(1_000, 50)
     pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.DATA
@@ -326,16 +326,16 @@ def test_peer_behind_the_backlog_must_resync(has, answer):
         FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, True, False).encode(), has
     )
     pair.clusters[1].replication.process_local_changes(pair.now, pair.wall(1))
-    assert [decode(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [answer]
+    assert [decode(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [response_kind]
 
 
 @pytest.mark.parametrize("lost", [FrameKind.WELCOME, FrameKind.ACK])
-@pytest.mark.parametrize("why", ["ring overrun", "forgotten"])
-def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
+@pytest.mark.parametrize("cause", ["ring overrun", "forgotten"])
+def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, cause, lost):
     one = pair.clusters[1]
-    pair.stores[1].overrun = why == "ring overrun"
+    pair.stores[1].overrun = cause == "ring overrun"
     pair.frame_filter = lambda source, target, frame: source == 2  # node 2 notices nothing
-    one.set_peers(() if why == "forgotten" else (2,), {})
+    one.set_peers(() if cause == "forgotten" else (2,), {})
     pair.put(1, b"call")
     pair.run(10)
     one.set_peers((2,), {})
@@ -405,14 +405,14 @@ def test_only_the_welcome_for_the_latest_hello_is_accepted():
     pair.run(1_500)
     pair.boot(1)  # the restart triggers a new HELLO
     pair.run(1_500)
-    following = pair.clusters[2].link_by_peer[1].receiver
-    last = following.last_hello_id
+    receiver = pair.clusters[2].link_by_peer[1].receiver
+    last = receiver.last_hello_id
     assert last > 1
     for greeting, state in ((last - 1, LinkState.GREETING), (last, LinkState.CATCHING_UP)):
         pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
-        assert following.state == state
+        assert receiver.state == state
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(last, 9, False).encode())
-    assert following.applied_change_position == 0, "the HELLO already has its WELCOME"
+    assert receiver.applied_change_position == 0, "the HELLO already has its WELCOME"
 
 
 def test_concurrent_changes_on_two_nodes_both_reach_the_third():
@@ -539,33 +539,33 @@ def test_snapshot_completes_under_continuous_writes():
 def test_cluster_events_are_reported_for_logging(pair):
     one = pair.clusters[1]
 
-    def told(ms: int = 0) -> list[str]:
+    def logged(ms: int = 0) -> list[str]:
         pair.run(ms, 50)
-        return [f"{event}: {what}" for event, what in one.drain_log_events()]
+        return [f"{event}: {detail}" for event, detail in one.drain_log_events()]
 
     up = ["next hop: node 2 is reached via 2", "node up: node 2"]
-    assert told() == [*up, "synced: a seed, and no node was synced"]
+    assert logged() == [*up, "synced: a seed, and no node was synced"]
     del pair.clusters[2]
-    assert told(2_000) == ["next hop: node 2 is reached via no route", "node down: node 2"]
+    assert logged(2_000) == ["next hop: node 2 is reached via no route", "node down: node 2"]
     two = pair.boot(2)
-    assert told(2_000) == up
-    for node, act, words in (
+    assert logged(2_000) == up
+    for node, action, expected in (
         (two, Cluster.activate_sharing_tag, "held by 2"),
         (two, Cluster.deactivate_sharing_tag, "held by no node"),
         (one, Cluster.activate_sharing_tag, "active here"),
         (one, Cluster.deactivate_sharing_tag, "backup here"),
     ):
-        epoch = act(node, "vip", pair.now, pair.wall(1))
-        assert told(500) == [f"sharing tag changed: vip is {words} since {epoch}"]
+        epoch = action(node, "vip", pair.now, pair.wall(1))
+        assert logged(500) == [f"sharing tag changed: vip is {expected} since {epoch}"]
     pair.stores[1].ring = 1
     pair.put(1, b"a"), pair.put(1, b"b")
-    assert told(500) == ["changes lost: the change ring was overrun: comparing everything"]
+    assert logged(500) == ["changes lost: the change ring was overrun: comparing everything"]
     pair.put(2, b"call", later=4_000_050)
-    assert told(2_000) == ["clock leads: node 2 sends versions 4000000 ms ahead of our clock"]
+    assert logged(2_000) == ["clock leads: node 2 sends versions 4000000 ms ahead of our clock"]
     one.set_peers((), {})
     for _ in range(999):
         one.on_frame(b"?", pair.now, WALL)
-    assert told() == ["node removed: node 2", *["bad frame: invalid frame size: 1 bytes"] * 255]
+    assert logged() == ["node removed: node 2", *["bad frame: invalid frame size: 1 bytes"] * 255]
 
 
 def test_a_single_node_is_synced():
@@ -598,17 +598,17 @@ def test_quarantine_ends_when_its_records_arrive_by_another_path():
     trio.put(3, b"call")
     trio.run(100)
     cluster = trio.clusters[2]
-    following = cluster.link_by_peer[3].receiver
+    receiver = cluster.link_by_peer[3].receiver
     sent = [(DESTINATIONS, b"call", trio.stores[3].records[DESTINATIONS, b"call"])]
     assert (
         cluster.replication.apply_records(cluster.link_by_peer[3], sent, WALL - 2 * 3_600_000) == 0
     )
-    assert following.rejected_future_record_version
+    assert receiver.rejected_future_record_version
     assert not cluster.anti_entropy.is_synced()
     assert cluster.replication.apply_records(cluster.link_by_peer[1], sent, WALL) == 2
     trio.run(1_000)
     assert trio.has_record(2, b"call")
-    assert not following.rejected_future_record_version
+    assert not receiver.rejected_future_record_version
     assert cluster.anti_entropy.is_synced()
     assert describe_peer_status(cluster, cluster.link_by_peer[3], trio.now) == "has everything"
 
@@ -735,23 +735,23 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
             number for number, store in trio.stores.items() if (NEWER_TABLE, key) in store.records
         ]
 
-    def is_shown() -> bool:
-        shown: Any = clusterer_list_cap(trio.clusters[1])["Capabilities"]
-        return str(NEWER_TABLE) in {each["name"] for each in shown}
+    def is_listed() -> bool:
+        status: Any = clusterer_list_cap(trio.clusters[1])["Capabilities"]
+        return str(NEWER_TABLE) in {each["name"] for each in status}
 
     hold(1, b"before")
     trio.run(8_000)
     hold(1, b"meanwhile")
     trio.put(1, b"call")
     trio.run(500)
-    told = [
+    sent_records = [
         record
         for _, target, frame in trio.frames
         if target == 3 and frame.kind in (FrameKind.DATA, FrameKind.SNAPSHOT)
         for record in decode_records(frame.body, CHANGE_BATCH_HEADER_STRUCT.size)
     ]
-    assert told
-    assert all(table != NEWER_TABLE for table, _, _ in told)
+    assert sent_records
+    assert all(table != NEWER_TABLE for table, _, _ in sent_records)
     assert all(trio.has_record(number, b"call") for number in (2, 3))
     assert all(cluster.anti_entropy.is_synced() for cluster in trio.clusters.values())
     assert (
@@ -761,14 +761,14 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
         == 1
     )
 
-    assert not is_shown()
+    assert not is_listed()
     trio.clusters[3].announce_shutdown()
     trio.settings["optional_tables"] = (NEWER_TABLE,)
     trio.boot(3, keep_tables=True)
     trio.run(8_000)
     hold(2, b"after")
     trio.run(500)
-    assert is_shown()
+    assert is_listed()
     for key in (b"before", b"meanwhile", b"after"):
         assert holders(key) == [1, 2, 3]
     assert (
@@ -826,10 +826,10 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
 def test_disabled_node_neither_accepts_nor_relays_frames():
     trio = ManualCluster(3)
     trio.run(1_000, 50)
-    one, told = trio.clusters[1], CountsReport(((1, b"trunk", 4),)).encode()
+    one, report = trio.clusters[1], CountsReport(((1, b"trunk", 4),)).encode()
     one.set_enabled(False)
     for target in (1, 3):
-        one.on_frame(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, told)), trio.now, WALL)
+        one.on_frame(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, report)), trio.now, WALL)
     assert (one.drain_outbox(), one.cluster_wide_counts.cluster_total(1, b"trunk", trio.now)) == (
         [],
         0,
@@ -935,17 +935,17 @@ def test_change_from_a_peer_is_not_sent_back(pair):
 
 
 def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
-    cluster, following = pair.clusters[2], pair.clusters[2].link_by_peer[1].receiver
+    cluster, receiver = pair.clusters[2], pair.clusters[2].link_by_peer[1].receiver
     cluster.set_table_replication(DESTINATIONS, False, pair.now)
     pair.frame_filter = lambda source, target, frame: False
     pair.run(2_000, 100)
     pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_000, 50)
     pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
-    assert following.applied_change_position == 0, "no WELCOME has been accepted"
+    assert receiver.applied_change_position == 0, "no WELCOME has been accepted"
     cluster.set_table_replication(DESTINATIONS, True, pair.now)
-    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(following.last_hello_id, 0, True).encode())
-    assert following.state == LinkState.CATCHING_UP
+    pair.inject_frame(FrameKind.WELCOME, 1, 2, Welcome(receiver.last_hello_id, 0, True).encode())
+    assert receiver.state == LinkState.CATCHING_UP
 
 
 def test_sync_does_not_wait_for_an_unresponsive_peer():

@@ -10,12 +10,12 @@ from proxy.limits import bounds
 from tests.support.cluster.manual_cluster import ManualCluster
 
 
-def counts_after_report(*told: tuple[int, int, int]) -> ClusterWideCounts:
+def counts_after_report(*reports: tuple[int, int, int]) -> ClusterWideCounts:
     """Return `ClusterWideCounts` after receiving node 2's (epoch, stamp, count) reports in
     order.
     """
     counts = ClusterWideCounts(10_000)
-    for epoch, stamp, count in told:
+    for epoch, stamp, count in reports:
         counts.on_peer_counts(2, epoch, stamp, [(COUNT_KIND_DIALOG_PROFILE, b"a", count)], 0)
     return counts
 
@@ -115,18 +115,22 @@ def test_negative_count_raises():
 
 def test_counts_per_peer_are_limited():
     counts = ClusterWideCounts(10_000)
-    told = [
+    reports = [
         (COUNT_KIND_DIALOG_PROFILE, b"%d" % number, 1)
         for number in range(bounds.MAX_SHARED_COUNTS_PER_NODE + 1)
     ]
-    assert counts.on_peer_counts(2, 1, 1, told, 0) == 1
-    assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, told[-1][1], 0) == 0
+    assert counts.on_peer_counts(2, 1, 1, reports, 0) == 1
+    assert counts.cluster_total(COUNT_KIND_DIALOG_PROFILE, reports[-1][1], 0) == 0
     assert (
         counts.on_peer_counts(
             2,
             1,
             2,
-            [told[-1], (COUNT_KIND_DIALOG_PROFILE, b"0", 7), (COUNT_KIND_DIALOG_PROFILE, b"x", 1)],
+            [
+                reports[-1],
+                (COUNT_KIND_DIALOG_PROFILE, b"0", 7),
+                (COUNT_KIND_DIALOG_PROFILE, b"x", 1),
+            ],
             0,
         )
         == 2

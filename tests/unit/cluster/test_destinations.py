@@ -49,13 +49,13 @@ class Side:
 
     def replicate_to(self, other: Side) -> int:
         """Replicate the local changes to `other`; return how many were new there."""
-        telling = ChangeEncoder(AntiEntropyDigests(), self.store.codecs, set())
-        telling.begin_collecting_changes(0)
-        assert self.store.read_changes(100, 0, telling) >= 0
-        telling.finish_collecting_changes()
+        encoder = ChangeEncoder(AntiEntropyDigests(), self.store.codecs, set())
+        encoder.begin_collecting_changes(0)
+        assert self.store.read_changes(100, 0, encoder) >= 0
+        encoder.finish_collecting_changes()
         return sum(
             other.store.merge_peer_record(*record, AT_ONCE) is not None
-            for batch in telling.batches.values()
+            for batch in encoder.batches.values()
             for record in decode_records(batch[1], CHANGE_BATCH_HEADER_STRUCT.size)
         )
 
@@ -73,15 +73,15 @@ def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
     assert one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH) is None
     assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW)
     assert not one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW + 1)
-    found = one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH)
-    assert found is not None
-    assert (found.gateway_or_node_key, found.payload, found.writer_node) == (
+    record = one.states.get(RECORD_KIND_GATEWAY_HEALTH, NORTH)
+    assert record is not None
+    assert (record.gateway_or_node_key, record.payload, record.writer_node) == (
         (b"berlin", b"north"),
         DOWN,
         1,
     )
-    assert found.written_at_ms == NOW
-    assert list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)) == [found]
+    assert record.written_at_ms == NOW
+    assert list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)) == [record]
     assert (
         list(one.states.records_of_kind(RECORD_KIND_ADMIN_STATE))
         == list(one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH[:-1]))
@@ -130,11 +130,11 @@ def test_each_site_has_its_own_gateway_state(pair):
     two.states.write_state(RECORD_KIND_GATEWAY_HEALTH, b"munich\0north", UP, NOW + 5)
     one.replicate_to(two)
     two.replicate_to(one)
-    found = {
+    payload_by_site = {
         each.gateway_or_node_key[0]: each.payload
         for each in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
     }
-    assert found == {b"berlin": DOWN, b"munich": UP}
+    assert payload_by_site == {b"berlin": DOWN, b"munich": UP}
 
 
 def test_removed_state_is_not_resurrected(pair):
@@ -196,9 +196,9 @@ def test_corrupt_record_is_treated_as_absent(pair):
 def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
     assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, b"x" * 1_000, b"r" * 1_000, NOW)
-    (found,) = one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
-    assert len(found.gateway_or_node_key[0]) == bounds.MAX_GATEWAY_URI_BYTES
-    assert len(found.payload) == bounds.MAX_GATEWAY_DOWN_REASON_BYTES
+    (record,) = one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+    assert len(record.gateway_or_node_key[0]) == bounds.MAX_GATEWAY_URI_BYTES
+    assert len(record.payload) == bounds.MAX_GATEWAY_DOWN_REASON_BYTES
 
     def fill() -> None:
         for number in range(1_000):

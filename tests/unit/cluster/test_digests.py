@@ -26,10 +26,10 @@ def test_key_hash_matches_the_fnv1a_test_vectors():
 
 
 def digests_of(changes: list[tuple[int, bytes, int, int]]) -> AntiEntropyDigests:
-    made = AntiEntropyDigests()
+    digests = AntiEntropyDigests()
     for change in changes:
-        made.update_record(*change)
-    return made
+        digests.update_record(*change)
+    return digests
 
 
 @given(CHANGES)
@@ -46,16 +46,18 @@ def test_digests_depend_only_on_the_current_records(changes):
 
 
 def test_known_stamps_are_not_reported_as_a_change():
-    made = AntiEntropyDigests()
-    assert made.update_record(1, b"a", 5, 0)
-    assert not made.update_record(1, b"a", 5, 0)
-    assert made.update_record(1, b"a", 5, 6)
-    known = [made.is_record_unchanged(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))]
-    assert known == [True, False, False]
-    assert made.update_record(1, b"a", 0, 6)
-    assert made.update_record(1, b"a", 0, 0)
-    assert not made.update_record(1, b"a", 0, 0)
-    assert made.root_digest == 0
+    digests = AntiEntropyDigests()
+    assert digests.update_record(1, b"a", 5, 0)
+    assert not digests.update_record(1, b"a", 5, 0)
+    assert digests.update_record(1, b"a", 5, 6)
+    unchanged = [
+        digests.is_record_unchanged(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))
+    ]
+    assert unchanged == [True, False, False]
+    assert digests.update_record(1, b"a", 0, 6)
+    assert digests.update_record(1, b"a", 0, 0)
+    assert not digests.update_record(1, b"a", 0, 0)
+    assert digests.root_digest == 0
 
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
@@ -72,13 +74,13 @@ def test_unchanged_strings_are_recognized_until_a_peer_writes():
 
 
 def test_one_differing_record_marks_one_bucket():
-    ours, theirs = AntiEntropyDigests(), AntiEntropyDigests()
+    local, remote = AntiEntropyDigests(), AntiEntropyDigests()
     for number in range(500):
-        ours.update_record(1, b"%d" % number, number + 1, 0)
-        theirs.update_record(1, b"%d" % number, number + 1, 0)
-    assert ours.differing_buckets(theirs.bucket_checksums) == bytes(CHECKSUM_BUCKET_COUNT)
-    theirs.update_record(1, b"77", 1, 0)
-    expected = ours.differing_buckets(theirs.bucket_checksums)
+        local.update_record(1, b"%d" % number, number + 1, 0)
+        remote.update_record(1, b"%d" % number, number + 1, 0)
+    assert local.differing_buckets(remote.bucket_checksums) == bytes(CHECKSUM_BUCKET_COUNT)
+    remote.update_record(1, b"77", 1, 0)
+    expected = local.differing_buckets(remote.bucket_checksums)
     assert [bucket for bucket in range(CHECKSUM_BUCKET_COUNT) if expected[bucket]] == [
         digests.digest_bucket_index(1, b"77")
     ]
@@ -89,9 +91,9 @@ def test_one_differing_record_marks_one_bucket():
 
 
 def test_tombstone_changes_the_digest():
-    ours, theirs = AntiEntropyDigests(), AntiEntropyDigests()
-    ours.update_record(1, b"a", 0, 9)
-    assert any(ours.differing_buckets(theirs.bucket_checksums))
+    local, remote = AntiEntropyDigests(), AntiEntropyDigests()
+    local.update_record(1, b"a", 0, 9)
+    assert any(local.differing_buckets(remote.bucket_checksums))
 
 
 def test_digests_of_the_wrong_size_are_rejected():
@@ -124,13 +126,13 @@ def test_table_id_does_not_collide_with_the_first_key_byte():
 
 
 def test_clear_resets_all_digests():
-    made = digests_of([(1, b"a", 5, 6)])
-    made.clear()
+    digests = digests_of([(1, b"a", 5, 6)])
+    digests.clear()
     assert (
-        made.root_digest,
-        made.live_record_count,
-        made.tombstone_record_count,
-        set(made.bucket_checksums),
+        digests.root_digest,
+        digests.live_record_count,
+        digests.tombstone_record_count,
+        set(digests.bucket_checksums),
     ) == (0, 0, 0, {0})
 
 
@@ -149,47 +151,47 @@ NAMES = st.builds(
 @settings(max_examples=200)
 @given(st.lists(st.tuples(NAMES, st.sampled_from([0, 1, LAST])), max_size=120))
 def test_stamps_behave_like_a_dict(changes):
-    made, model = FingerprintTable(), {}
+    table, model = FingerprintTable(), {}
     for name, value in changes:
         name = name or 1
-        made.set_fingerprint(name, value)
+        table.set_fingerprint(name, value)
         if value:
             model[name] = value
         else:
             model.pop(name, None)
-        assert made.count == len(model)
+        assert table.count == len(model)
     for name in {name or 1 for name, _ in changes}:
-        assert made.get_fingerprint(name) == model.get(name, 0)
+        assert table.get_fingerprint(name) == model.get(name, 0)
 
 
 def test_stamps_hold_many_entries():
-    made = FingerprintTable()
+    table = FingerprintTable()
     names = [(number * 0x9E3779B97F4A7C15 + 1) & LAST for number in range(20_000)]
     for name in names:
-        made.set_fingerprint(name, name)
-    assert made.count == len(names)
-    assert all(made.get_fingerprint(name) == name for name in names)
+        table.set_fingerprint(name, name)
+    assert table.count == len(names)
+    assert all(table.get_fingerprint(name) == name for name in names)
     for name in names[::2]:
-        made.set_fingerprint(name, 0)
-    assert [made.get_fingerprint(name) for name in names[:4]] == [0, names[1], 0, names[3]]
-    assert made.count == len(names) // 2
+        table.set_fingerprint(name, 0)
+    assert [table.get_fingerprint(name) for name in names[:4]] == [0, names[1], 0, names[3]]
+    assert table.count == len(names) // 2
 
 
 def test_stamps_keep_the_extra_value_with_its_entry():
-    made = FingerprintTable()
+    table = FingerprintTable()
     for name in range(1, 1_000):
-        made.set_fingerprint(name << 3, name, name + 7)
-    made.set_fingerprint(16, 5, 9)
-    made.set_fingerprint(8, 0)
-    places = {name: made.find_entry_offset(name << 3) for name in (1, 2, 3, 999)}
-    assert [made.static_hash_at_offset(at) for at in places.values()] == [0, 9, 10, 1_006]
-    assert [made.fingerprint_at_offset(at) for at in places.values()] == [0, 5, 3, 999]
+        table.set_fingerprint(name << 3, name, name + 7)
+    table.set_fingerprint(16, 5, 9)
+    table.set_fingerprint(8, 0)
+    offsets = {name: table.find_entry_offset(name << 3) for name in (1, 2, 3, 999)}
+    assert [table.static_hash_at_offset(at) for at in offsets.values()] == [0, 9, 10, 1_006]
+    assert [table.fingerprint_at_offset(at) for at in offsets.values()] == [0, 5, 3, 999]
 
 
 def test_stamps_accept_zero_as_a_key():
-    made = FingerprintTable()
-    assert made.get_fingerprint(0) == 0
-    made.set_fingerprint(0, 5)
-    assert (made.get_fingerprint(0), made.count) == (5, 1)
-    made.set_fingerprint(0, 0)
-    assert (made.get_fingerprint(0), made.count) == (0, 0)
+    table = FingerprintTable()
+    assert table.get_fingerprint(0) == 0
+    table.set_fingerprint(0, 5)
+    assert (table.get_fingerprint(0), table.count) == (5, 1)
+    table.set_fingerprint(0, 0)
+    assert (table.get_fingerprint(0), table.count) == (0, 0)

@@ -74,10 +74,10 @@ def test_frame_round_trips(kind, ids, epoch, sequence, body):
     assert encode(frame, crc32(body)) == encode(frame)
 
 
-@given(place=st.integers(0, FRAME_HEADER_BYTES + 49), change=st.integers(1, 255))
-def test_single_corrupt_byte_is_detected(place, change):
+@given(offset=st.integers(0, FRAME_HEADER_BYTES + 49), change=st.integers(1, 255))
+def test_single_corrupt_byte_is_detected(offset, change):
     data = bytearray(encode(Frame(3, 1, 1, 2, 9, 17, b"x" * 50)))
-    data[place] ^= change
+    data[offset] ^= change
     with pytest.raises(BadClusterFrame):
         decode(bytes(data))
 
@@ -96,10 +96,12 @@ def test_frame_with_the_wrong_length_is_rejected():
 
 
 def test_oversized_frame_is_rejected():
-    most = bounds.MAX_CLUSTER_FRAME_BYTES - FRAME_HEADER_BYTES
-    assert len(decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most)))).body) == most
+    max_body_bytes = bounds.MAX_CLUSTER_FRAME_BYTES - FRAME_HEADER_BYTES
+    assert (
+        len(decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes)))).body) == max_body_bytes
+    )
     with pytest.raises(BadClusterFrame, match="invalid frame"):
-        decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(most + 1))))
+        decode(encode(Frame(3, 1, 1, 2, 9, 17, bytes(max_body_bytes + 1))))
 
 
 def test_a_longer_header_of_a_later_version_is_skipped():
@@ -248,23 +250,23 @@ def test_tag_name_with_invalid_utf8_is_rejected():
 
 
 def test_counts_frame_size_limit():
-    most = tuple((1, b"%d" % number, 1) for number in range(bounds.MAX_SHARED_COUNTS_PER_FRAME))
-    assert CountsReport.decode(CountsReport(most).encode()).counts == most
+    largest = tuple((1, b"%d" % number, 1) for number in range(bounds.MAX_SHARED_COUNTS_PER_FRAME))
+    assert CountsReport.decode(CountsReport(largest).encode()).counts == largest
     with pytest.raises(BadClusterFrame):
-        CountsReport.decode(CountsReport((*most, (1, b"one more", 1))).encode())
+        CountsReport.decode(CountsReport((*largest, (1, b"one more", 1))).encode())
 
 
 def test_channel_quota_frame_size_limits():
     one = GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1)
-    most = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_SHARED_COUNTS_PER_FRAME)
+    largest = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_SHARED_COUNTS_PER_FRAME)
     orders = QuotaAssignmentMessage(
         3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_SHARED_COUNTS_PER_FRAME
     )
-    assert QuotaReportMessage.decode(most.encode()) == most
+    assert QuotaReportMessage.decode(largest.encode()) == largest
     assert QuotaAssignmentMessage.decode(orders.encode()) == orders
     with pytest.raises(BadClusterFrame):
         QuotaReportMessage.decode(
-            most._replace(gateway_reports=(*most.gateway_reports, one)).encode()
+            largest._replace(gateway_reports=(*largest.gateway_reports, one)).encode()
         )
     with pytest.raises(BadClusterFrame):
         QuotaAssignmentMessage.decode(orders._replace(assignments=orders.assignments * 2).encode())

@@ -49,17 +49,17 @@ def test_tick_exceeds_the_floor_even_with_a_slow_clock():
 )
 def test_peer_version_is_adopted_only_within_max_lead(lead, adopted):
     clock = HybridClock(max_peer_clock_lead_ms=60_000)
-    mine = clock.next_version(1_000)
-    theirs = (1_000 + lead) << 16 | 3
-    assert clock.observe_peer_version(theirs, 1_000) is adopted
-    assert clock.last_version == (max(mine, theirs) if adopted else mine)
+    local_version = clock.next_version(1_000)
+    peer_version = (1_000 + lead) << 16 | 3
+    assert clock.observe_peer_version(peer_version, 1_000) is adopted
+    assert clock.last_version == (max(local_version, peer_version) if adopted else local_version)
 
 
 def test_an_older_version_changes_nothing():
     clock = HybridClock()
-    mine = clock.next_version(1_000)
+    local_version = clock.next_version(1_000)
     assert clock.observe_peer_version(5, 1_000)
-    assert clock.last_version == mine
+    assert clock.last_version == local_version
 
 
 def test_tick_after_the_last_version_raises():
@@ -91,11 +91,11 @@ def test_tick_exceeds_previous_version_floor_and_wall_clock(steps):
 def test_tick_exceeds_every_observed_version(steps):
     clock = HybridClock()
     seen = 0
-    for observes, wall, theirs in steps:
+    for observes, wall, peer_version in steps:
         if observes:
-            if clock.observe_peer_version(theirs << 16, wall):
-                seen = max(seen, theirs << 16)
-                assert theirs <= wall + clock.max_peer_clock_lead_ms
+            if clock.observe_peer_version(peer_version << 16, wall):
+                seen = max(seen, peer_version << 16)
+                assert peer_version <= wall + clock.max_peer_clock_lead_ms
         else:
             version = clock.next_version(wall)
             assert version > seen

@@ -28,38 +28,38 @@ def test_lost_peer_is_down_and_restarted_peer_needs_a_handshake(state):
 
 
 def test_only_resume_or_comparison_leads_to_following():
-    ways = {
+    transitions = {
         (state, event)
         for state in LinkState
         for event in LinkEvent
         if LINK_TRANSITIONS[state][event] == LinkState.FOLLOWING and state != LinkState.FOLLOWING
     }
-    assert ways == {
+    assert transitions == {
         (LinkState.GREETING, LinkEvent.REPLICATION_RESUMED),
         (LinkState.CATCHING_UP, LinkEvent.SNAPSHOT_COMPLETED),
     }
 
 
 def test_complete_stream_is_resumable_until_a_change_is_missed():
-    following = LinkReceiver()
+    receiver = LinkReceiver()
     for event in (LinkEvent.PEER_REACHABLE, LinkEvent.REPLICATION_NOT_RESUMED):
-        following.handle_event(event)
-    assert not following.can_resume_replication
-    following.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
-    following.handle_event(LinkEvent.PEER_UNREACHABLE)
-    assert following.can_resume_replication
+        receiver.handle_event(event)
+    assert not receiver.can_resume_replication
+    receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
+    receiver.handle_event(LinkEvent.PEER_UNREACHABLE)
+    assert receiver.can_resume_replication
     for event in (
         LinkEvent.PEER_REACHABLE,
         LinkEvent.REPLICATION_RESUMED,
         LinkEvent.CHANGES_MISSED,
         LinkEvent.PEER_UNREACHABLE,
     ):
-        following.handle_event(event)
-    assert not following.can_resume_replication
+        receiver.handle_event(event)
+    assert not receiver.can_resume_replication
     for event in (LinkEvent.PEER_RESTARTED, LinkEvent.REPLICATION_NOT_RESUMED):
-        following.state, following.can_resume_replication = LinkState.GREETING, True
-        following.handle_event(event)
-        assert not following.can_resume_replication
+        receiver.state, receiver.can_resume_replication = LinkState.GREETING, True
+        receiver.handle_event(event)
+        assert not receiver.can_resume_replication
 
 
 @pytest.mark.parametrize(
@@ -67,115 +67,119 @@ def test_complete_stream_is_resumable_until_a_change_is_missed():
     [(10, 12, 1), (8, 12, 1), (8, 10, 0), (3, 5, 0), (11, 12, -1), (10, 10, 0), (10, 9, -1)],
 )
 def test_batch_is_classified_as_next_duplicate_or_early(after, upto, verdict):
-    following = LinkReceiver()
-    following.applied_change_position = 10
-    assert following.check_batch_order(after, upto) == verdict
+    receiver = LinkReceiver()
+    receiver.applied_change_position = 10
+    assert receiver.check_batch_order(after, upto) == verdict
 
 
 def started_sender(window: int = 2) -> LinkSender:
-    sending = LinkSender(TIMERS, window)
-    sending.start_sending(0, 0)
-    return sending
+    sender = LinkSender(TIMERS, window)
+    sender.start_sending(0, 0)
+    return sender
 
 
 def test_window_limits_frames_in_flight():
-    sending = started_sender()
-    sending.on_frame_sent(1, 0)
-    sending.on_frame_sent(3, 0)
-    assert not sending.may_send(9)
-    sending.on_ack(1, 2, False, 5)
-    assert sending.may_send(9)
-    sending.on_ack(1, 1, False, 6)
-    assert not sending.may_send(9)
-    sending.on_ack(3, 0, True, 7)
-    assert not sending.may_send(9), "the receiver has granted no credit"
+    sender = started_sender()
+    sender.on_frame_sent(1, 0)
+    sender.on_frame_sent(3, 0)
+    assert not sender.may_send(9)
+    sender.on_ack(1, 2, False, 5)
+    assert sender.may_send(9)
+    sender.on_ack(1, 1, False, 6)
+    assert not sender.may_send(9)
+    sender.on_ack(3, 0, True, 7)
+    assert not sender.may_send(9), "the receiver has granted no credit"
 
 
 def test_unacknowledged_frames_are_resent_with_backoff():
-    sending = started_sender()
-    sending.on_frame_sent(1, 100)
-    assert not sending.check_retransmit_timeout(100 + TIMERS.retransmit_timeout_ms - 1)
+    sender = started_sender()
+    sender.on_frame_sent(1, 100)
+    assert not sender.check_retransmit_timeout(100 + TIMERS.retransmit_timeout_ms - 1)
     now = 100 + TIMERS.retransmit_timeout_ms
     waits = []
     for _ in range(6):
-        assert sending.check_retransmit_timeout(now)
-        sending.rewind_for_retransmit(sending.acked_backlog_position, now)
-        sending.on_frame_sent(1, now)
-        waits.append(sending.retransmit_timeout_ms)
-        now += sending.retransmit_timeout_ms
+        assert sender.check_retransmit_timeout(now)
+        sender.rewind_for_retransmit(sender.acked_backlog_position, now)
+        sender.on_frame_sent(1, now)
+        waits.append(sender.retransmit_timeout_ms)
+        now += sender.retransmit_timeout_ms
     assert waits == [800, 1600, 2000, 2000, 2000, 2000]
-    sending.on_ack(1, 2, False, now)
-    assert sending.retransmit_timeout_ms == TIMERS.retransmit_timeout_ms
-    assert not sending.check_retransmit_timeout(now + 10**6)
+    sender.on_ack(1, 2, False, now)
+    assert sender.retransmit_timeout_ms == TIMERS.retransmit_timeout_ms
+    assert not sender.check_retransmit_timeout(now + 10**6)
 
 
 def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
-    sending = started_sender(4)
-    assert sending.ack_wait_ms(50) == 0
-    sending.on_frame_sent(1, 100)
-    sending.on_frame_sent(2, 90 + TIMERS.retransmit_timeout_ms)
-    assert sending.check_retransmit_timeout(100 + TIMERS.retransmit_timeout_ms)
-    assert sending.ack_wait_ms(1_000) == 900
-    sending.on_ack(1, 4, False, 1_100)
-    assert sending.ack_wait_ms(1_110) == 10
-    assert sending.rewind_for_retransmit(1, 1_400)
-    sending.on_frame_sent(2, 1_500)
-    assert sending.ack_wait_ms(1_600) == 500, "a retransmission does not restart the wait"
-    sending.on_ack(2, 4, True, 1_700)
-    assert sending.ack_wait_ms(9_000) == 0
-    sending.on_frame_sent(3, 2_000)
-    assert sending.rewind_for_retransmit(5, 2_100)  # the peer received more by another path
-    assert sending.ack_wait_ms(9_000) == 0
+    sender = started_sender(4)
+    assert sender.ack_wait_ms(50) == 0
+    sender.on_frame_sent(1, 100)
+    sender.on_frame_sent(2, 90 + TIMERS.retransmit_timeout_ms)
+    assert sender.check_retransmit_timeout(100 + TIMERS.retransmit_timeout_ms)
+    assert sender.ack_wait_ms(1_000) == 900
+    sender.on_ack(1, 4, False, 1_100)
+    assert sender.ack_wait_ms(1_110) == 10
+    assert sender.rewind_for_retransmit(1, 1_400)
+    sender.on_frame_sent(2, 1_500)
+    assert sender.ack_wait_ms(1_600) == 500, "a retransmission does not restart the wait"
+    sender.on_ack(2, 4, True, 1_700)
+    assert sender.ack_wait_ms(9_000) == 0
+    sender.on_frame_sent(3, 2_000)
+    assert sender.rewind_for_retransmit(5, 2_100)  # the peer received more by another path
+    assert sender.ack_wait_ms(9_000) == 0
 
 
 def test_begin_resets_all_sending_state():
-    known, new = started_sender(), started_sender()
-    known.on_frame_sent(1, 0)
-    known.on_ack(1, 2, True, 5)
-    known.on_frame_sent(3, 6)
-    assert known.check_retransmit_timeout(6 + TIMERS.retransmit_timeout_ms)
-    for link_sender in (known, new):
+    sender, new = started_sender(), started_sender()
+    sender.on_frame_sent(1, 0)
+    sender.on_ack(1, 2, True, 5)
+    sender.on_frame_sent(3, 6)
+    assert sender.check_retransmit_timeout(6 + TIMERS.retransmit_timeout_ms)
+    for link_sender in (sender, new):
         link_sender.start_sending(7, 900)
-    assert vars(known) == vars(new)
-    known.on_frame_sent(8, 901)
-    known.on_ack(8, 2, True, 902)
-    known.on_frame_sent(9, 903)
-    known.stop_sending()
-    assert not known.may_send(10)
-    assert (known.ack_wait_ms(9_000), known.frames_in_flight, known.is_peer_synced) == (0, 0, False)
+    assert vars(sender) == vars(new)
+    sender.on_frame_sent(8, 901)
+    sender.on_ack(8, 2, True, 902)
+    sender.on_frame_sent(9, 903)
+    sender.stop_sending()
+    assert not sender.may_send(10)
+    assert (sender.ack_wait_ms(9_000), sender.frames_in_flight, sender.is_peer_synced) == (
+        0,
+        0,
+        False,
+    )
 
 
 def test_late_ack_cancels_a_pending_retransmission():
-    sending = started_sender(4)
+    sender = started_sender(4)
     for upto in (1, 2, 3):
-        sending.on_frame_sent(upto, 0)
-    sending.on_ack(1, 4, False, TIMERS.retransmit_timeout_ms - 1)
-    assert not sending.check_retransmit_timeout(TIMERS.retransmit_timeout_ms), "an ACK has arrived"
-    assert sending.rewind_for_retransmit(1, 2_000)
-    sending.on_ack(3, 4, True, 2_001)
-    assert not sending.may_send(3)
+        sender.on_frame_sent(upto, 0)
+    sender.on_ack(1, 4, False, TIMERS.retransmit_timeout_ms - 1)
+    assert not sender.check_retransmit_timeout(TIMERS.retransmit_timeout_ms), "an ACK has arrived"
+    assert sender.rewind_for_retransmit(1, 2_000)
+    sender.on_ack(3, 4, True, 2_001)
+    assert not sender.may_send(3)
 
 
 def test_repeated_nacks_rewind_only_once():
-    sending = started_sender()
-    sending.on_frame_sent(4, 1000)
-    assert sending.rewind_for_retransmit(0, 1000)
-    sending.on_frame_sent(4, 1000)
-    assert not sending.rewind_for_retransmit(0, 1001)
-    assert sending.rewind_for_retransmit(0, 1100)
-    sending.on_frame_sent(4, 1100)
-    assert sending.rewind_for_retransmit(2, 1101), "a NACK for a different position"
+    sender = started_sender()
+    sender.on_frame_sent(4, 1000)
+    assert sender.rewind_for_retransmit(0, 1000)
+    sender.on_frame_sent(4, 1000)
+    assert not sender.rewind_for_retransmit(0, 1001)
+    assert sender.rewind_for_retransmit(0, 1100)
+    sender.on_frame_sent(4, 1100)
+    assert sender.rewind_for_retransmit(2, 1101), "a NACK for a different position"
 
 
 def test_an_old_acknowledgement_changes_nothing():
-    sending = started_sender()
-    sending.on_frame_sent(4, 0)
-    sending.on_ack(4, 2, True, 1)
-    sending.on_ack(2, 2, True, 2)
+    sender = started_sender()
+    sender.on_frame_sent(4, 0)
+    sender.on_ack(4, 2, True, 1)
+    sender.on_ack(2, 2, True, 2)
     assert (
-        sending.acked_backlog_position,
-        sending.sent_backlog_position,
-        sending.frames_in_flight,
+        sender.acked_backlog_position,
+        sender.sent_backlog_position,
+        sender.frames_in_flight,
     ) == (4, 4, 0)
 
 
@@ -183,31 +187,31 @@ def test_an_old_acknowledgement_changes_nothing():
 
 
 @given(st.integers(1, 9), st.integers(0, 40), st.data())
-def test_backlog_behaves_like_the_tail_of_a_list(most, length, data):
-    backlog = ReplicationBacklog(most)
-    notes = [(1, b"%d" % number) for number in range(length)]
-    for note in notes:
-        backlog.add(*note)
+def test_backlog_behaves_like_the_tail_of_a_list(capacity, length, data):
+    backlog = ReplicationBacklog(capacity)
+    entries = [(1, b"%d" % number) for number in range(length)]
+    for entry in entries:
+        backlog.add(*entry)
     assert (backlog.oldest_change_position, backlog.next_change_position) == (
-        max(0, length - most),
+        max(0, length - capacity),
         length,
     )
     position = data.draw(st.integers(backlog.oldest_change_position, length))
     limit = data.draw(st.integers(0, 12))
-    assert backlog.changes_since(position, limit) == notes[position : position + limit]
+    assert backlog.changes_since(position, limit) == entries[position : position + limit]
 
 
 def test_backlog_frees_evicted_entries():
-    backlog, notes = ReplicationBacklog(1_500), [(1, b"%0200d" % number) for number in range(700)]
-    many = b"".join(encode_backlog_entry(*note) for note in notes)
+    backlog, entries = ReplicationBacklog(1_500), [(1, b"%0200d" % number) for number in range(700)]
+    many = b"".join(encode_backlog_entry(*entry) for entry in entries)
     tracemalloc.start()
     for _ in range(50):
-        backlog.extend(many, len(notes))
-    held, _ = tracemalloc.get_traced_memory()
+        backlog.extend(many, len(entries))
+    allocated, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert held < 9 * len(many)
-    assert backlog.changes_since(backlog.oldest_change_position, 9_000) == (notes * 3)[-1_500:]
-    assert backlog.changes_since(backlog.oldest_change_position, 900) == (notes * 3)[-1_500:-600]
+    assert allocated < 9 * len(many)
+    assert backlog.changes_since(backlog.oldest_change_position, 9_000) == (entries * 3)[-1_500:]
+    assert backlog.changes_since(backlog.oldest_change_position, 900) == (entries * 3)[-1_500:-600]
 
 
 def test_reading_an_evicted_position_raises():

@@ -19,7 +19,9 @@ from proxy.limits.bounds import (
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 
 
-def heartbeat(*neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True) -> ClusterHeartbeat:
+def heartbeat(
+    *neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True
+) -> ClusterHeartbeat:
     return ClusterHeartbeat(wall, 0, 0, 0, True, False, 0, enabled, neighbours, ())
 
 
@@ -28,7 +30,7 @@ def new_membership(rerouting: bool = True) -> Membership:
 
 
 @pytest.mark.parametrize(
-    ("settings", "said"),
+    ("settings", "error"),
     [
         ({"peers": (2, MAX_NODE_ID)}, ""),
         ({"peers": (2, MAX_NODE_ID + 1)}, f"a node id is from 1 to {MAX_NODE_ID}"),
@@ -48,50 +50,53 @@ def new_membership(rerouting: bool = True) -> Membership:
         ({"tags": ("",)}, "name is too long or empty"),
     ],
 )
-def test_invalid_cluster_settings_are_reported(settings, said):
+def test_invalid_cluster_settings_are_reported(settings, error):
     wrong = ClusterProtocolSettings(**{"node": 1, **settings}).validate()
-    assert len(wrong) == (said != "")
-    assert said in "".join(wrong)
+    assert len(wrong) == (error != "")
+    assert error in "".join(wrong)
 
 
 def test_peer_times_out_without_heartbeats():
-    known = new_membership()
-    known.on_heartbeat(2, heartbeat((1, True)), 1000, 0)
-    known.set_peers((2, 3), {3: 9})
-    assert known.is_peer_alive(2, 2499)
-    assert not known.is_peer_alive(2, 2500)
-    assert not known.is_peer_alive(3, 0)
+    membership = new_membership()
+    membership.on_heartbeat(2, heartbeat((1, True)), 1000, 0)
+    membership.set_peers((2, 3), {3: 9})
+    assert membership.is_peer_alive(2, 2499)
+    assert not membership.is_peer_alive(2, 2500)
+    assert not membership.is_peer_alive(3, 0)
 
 
 def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
-    known = new_membership()
-    known.on_heartbeat(4, heartbeat((1, True), (2, True)), 0, 0)
-    known.on_heartbeat(3, heartbeat((1, True), (2, True)), 0, 0)
-    assert known.next_hop_node_id(2, 0) == 3
+    membership = new_membership()
+    membership.on_heartbeat(4, heartbeat((1, True), (2, True)), 0, 0)
+    membership.on_heartbeat(3, heartbeat((1, True), (2, True)), 0, 0)
+    assert membership.next_hop_node_id(2, 0) == 3
     for priority, hop in ((49, 4), (51, 3)):  # the others have 50
-        known.set_peers((2, 3, 4), {4: priority})
-        assert known.next_hop_node_id(2, 0) == hop
-    known.on_heartbeat(3, heartbeat((1, True), (2, False)), 0, 0)
-    assert known.next_hop_node_id(2, 0) == 4
-    assert known.next_hop_node_id(2, 1500) == NO_NEXT_HOP
-    assert known.next_hop_node_id(9, 0) == NO_NEXT_HOP
+        membership.set_peers((2, 3, 4), {4: priority})
+        assert membership.next_hop_node_id(2, 0) == hop
+    membership.on_heartbeat(3, heartbeat((1, True), (2, False)), 0, 0)
+    assert membership.next_hop_node_id(2, 0) == 4
+    assert membership.next_hop_node_id(2, 1500) == NO_NEXT_HOP
+    assert membership.next_hop_node_id(9, 0) == NO_NEXT_HOP
 
 
 def test_without_rerouting_only_direct_links_are_used():
-    known = new_membership(rerouting=False)
-    known.on_heartbeat(3, heartbeat((1, True), (2, True)), 0, 0)
-    assert known.next_hop_node_id(2, 0) == NO_NEXT_HOP
-    assert known.next_hop_node_id(3, 0) == 3
+    membership = new_membership(rerouting=False)
+    membership.on_heartbeat(3, heartbeat((1, True), (2, True)), 0, 0)
+    assert membership.next_hop_node_id(2, 0) == NO_NEXT_HOP
+    assert membership.next_hop_node_id(3, 0) == 3
 
 
 def test_clock_offsets_of_peers_are_tracked():
-    known = new_membership()
-    known.on_heartbeat(2, heartbeat(wall=5_000), 0, 8_000)
-    known.on_heartbeat(3, heartbeat(wall=8_100), 0, 8_000)
-    assert known.peers[2].clock_offset_ms == -3_000
-    assert (known.worst_clock_offset_ms(3), known.worst_clock_offset_ms(77)) == (100, 3_000)
-    assert [known.allowed_clock_lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
-    assert known.allowed_clock_lead_ms(2, 9_000_000) == 9_000_000
+    membership = new_membership()
+    membership.on_heartbeat(2, heartbeat(wall=5_000), 0, 8_000)
+    membership.on_heartbeat(3, heartbeat(wall=8_100), 0, 8_000)
+    assert membership.peers[2].clock_offset_ms == -3_000
+    assert (membership.worst_clock_offset_ms(3), membership.worst_clock_offset_ms(77)) == (
+        100,
+        3_000,
+    )
+    assert [membership.allowed_clock_lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
+    assert membership.allowed_clock_lead_ms(2, 9_000_000) == 9_000_000
 
 
 # -- Status output --------------------------------------------------------------------------------
@@ -188,9 +193,9 @@ def test_cluster_status_reports_peer_state_and_lag():
     fields = ("behind", "it_is_behind", "heard_ms_ago", "equal_ms_ago")
     for cluster in trio.clusters.values():
         cluster.set_peers((3 - cluster.settings.node, 9), {})
-        there, unheard = status.cluster_status(cluster, trio.now)["peers"]  # type: ignore[misc]
-        assert [there[field] for field in fields[:2]] == [0, 0]
-        assert [unheard[field] for field in fields] == [None] * 4
+        connected, unreachable = status.cluster_status(cluster, trio.now)["peers"]  # type: ignore[misc]
+        assert [connected[field] for field in fields[:2]] == [0, 0]
+        assert [unreachable[field] for field in fields] == [None] * 4
 
 
 def test_cluster_status_reports_problems():
@@ -207,10 +212,10 @@ def test_cluster_status_reports_problems():
     trio.run(20)
     cluster = trio.clusters[2]
     cluster.set_enabled(False)
-    said: Any = status.cluster_status(cluster, trio.now)
+    reported: Any = status.cluster_status(cluster, trio.now)
     fields = ("cluster_id", "node_id", "enabled", "synced", "tombstones")
-    assert [said[field] for field in fields] == [7, 2, False, False, 1]
-    peer = said["peers"][0]
+    assert [reported[field] for field in fields] == [7, 2, False, False, 1]
+    peer = reported["peers"][0]
     assert (peer["next_hop"], peer["behind"]) == (3, 0)
     assert peer["trouble"].startswith("its versions lead our clock")
     assert status.clusterer_list_topology(cluster, trio.now)["cluster_id"] == 7

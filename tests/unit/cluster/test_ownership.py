@@ -14,10 +14,10 @@ def test_tombstones_are_kept_until_all_nodes_have_them(pair):
     del trio.clusters[3]
     trio.run(2000)
     trio.put(1, b"call", None)
-    made = trio.now
+    created_at = trio.now
     trio.run(10_000, 50)
     replication: Replication = trio.clusters[1].replication
-    version = (WALL + made) << 16
+    version = (WALL + created_at) << 16
     assert replication.tombstone_cutoff_version(WALL + trio.now) < version
     trio.boot(3)
     trio.run(4000, 50)

@@ -29,7 +29,7 @@ def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
     pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.ACK
     pair.put(1, b"north")
     pair.run(1, 1)
-    for ms, words in (
+    for ms, expected in (
         (999, "has everything"),
         (1, "1 gateway behind, catching up"),
         (3_999, "1 gateway behind, catching up"),
@@ -37,7 +37,7 @@ def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
     ):
         pair.run(ms // 100 * 100, 100)
         pair.now += ms % 100
-        assert peer_statuses(pair) == {"node 2": words}
+        assert peer_statuses(pair) == {"node 2": expected}
 
 
 def test_link_counts_only_if_it_works_in_both_directions():
@@ -46,7 +46,7 @@ def test_link_counts_only_if_it_works_in_both_directions():
     trio.run(3_000)
     two = trio.clusters[2]
 
-    def shown() -> tuple[dict[int, list[int]], dict[int, tuple[str, str]]]:
+    def link_status() -> tuple[dict[int, list[int]], dict[int, tuple[str, str]]]:
         nodes: Any = status.clusterer_list_topology(two, trio.now)["Nodes"]
         links: Any = status.clusterer_list(two, trio.now)["Nodes"]
         return (
@@ -54,12 +54,12 @@ def test_link_counts_only_if_it_works_in_both_directions():
             {each["node_id"]: (each["link_state"], each["next_hop"]) for each in links},
         )
 
-    assert shown() == ({2: [3], 1: [3], 3: [1, 2]}, {1: ("Up", "3"), 3: ("Up", "3")})
+    assert link_status() == ({2: [3], 1: [3], 3: [1, 2]}, {1: ("Up", "3"), 3: ("Up", "3")})
     seen_by_three: Any = status.clusterer_list_topology(trio.clusters[3], trio.now)["Nodes"]
     assert [each["Neighbours"] for each in seen_by_three] == [[1, 2], [3], [3]]
     del trio.clusters[3]
     trio.run(3_000)
-    assert shown() == ({2: [], 1: [], 3: []}, {1: ("Probe", "none"), 3: ("Down", "none")})
+    assert link_status() == ({2: [], 1: [], 3: []}, {1: ("Probe", "none"), 3: ("Down", "none")})
     peers: Any = status.cluster_status(two, trio.now)["peers"]
     assert [each["heard_ms_ago"] // 1_000 for each in peers] == [0, 3]
 
@@ -75,10 +75,10 @@ def test_missing_changes_are_summarized_by_table():
         backlog.add(table_ids.LOCATION, b"%d" % number)
     assert describe_missing_changes(backlog, 5) == "2000 changes"
     assert describe_missing_changes(backlog, 1_005) == "1000 contacts"
-    few = ReplicationBacklog(2)
+    small_backlog = ReplicationBacklog(2)
     for key in (b"a", b"b", b"c"):
-        few.add(table_ids.LOCATION, key)
-    assert [describe_missing_changes(few, position) for position in (0, 1)] == [
+        small_backlog.add(table_ids.LOCATION, key)
+    assert [describe_missing_changes(small_backlog, position) for position in (0, 1)] == [
         "3 changes",
         "2 contacts",
     ]

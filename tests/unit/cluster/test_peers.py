@@ -21,20 +21,25 @@ from proxy.cluster.settings import make_secret_fingerprint
 from proxy.errors import BadClusterFrame
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
 from tests.support.cluster.simulated_store import DESTINATIONS
-from tests.unit.cluster.future_frames import LATER_KIND, EXTRA_BYTES, future_variants, with_extra_fields
+from tests.unit.cluster.future_frames import (
+    EXTRA_BYTES,
+    LATER_KIND,
+    future_variants,
+    with_extra_fields,
+)
 from tests.unit.cluster.tape import Player, load, result
 
 
 def state_of(pair: ManualCluster) -> list[object]:
     cluster = pair.clusters[2]
-    following, sending = cluster.link_by_peer[1].receiver, cluster.link_by_peer[1].sender
+    receiver, sending = cluster.link_by_peer[1].receiver, cluster.link_by_peer[1].sender
     return [
         dict(pair.stores[2].records),
         (
-            following.state,
-            following.peer_start_epoch,
-            following.applied_change_position,
-            following.rejected_future_record_version,
+            receiver.state,
+            receiver.peer_start_epoch,
+            receiver.applied_change_position,
+            receiver.rejected_future_record_version,
         ),
         (sending.sent_backlog_position, sending.acked_backlog_position, sending.is_peer_synced),
         (
@@ -129,7 +134,9 @@ def pair_with_fingerprints(first: bytes, second: bytes) -> ManualCluster:
 
 
 def test_nodes_with_different_secrets_do_not_sync_and_report_it():
-    pair = pair_with_fingerprints(make_secret_fingerprint(b"one", 1), make_secret_fingerprint(b"another", 1))
+    pair = pair_with_fingerprints(
+        make_secret_fingerprint(b"one", 1), make_secret_fingerprint(b"another", 1)
+    )
     pair.put(1, b"call")
     pair.run(125_000, 50)
     for number, peer in ((1, 2), (2, 1)):
@@ -140,9 +147,9 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
         assert not cluster.anti_entropy.is_synced()
         assert "its [node] secret differs from ours" in cluster.anti_entropy.describe_sync_state()
         text = f"node {peer}: its [node] secret differs from ours"
-        assert [what for event, what in cluster.drain_log_events() if event == "node rejected"] == [
-            text
-        ] * 3
+        assert [
+            detail for event, detail in cluster.drain_log_events() if event == "node rejected"
+        ] == [text] * 3
         assert cluster.outbox.counters["hellos_refused"] > 100
     assert not pair.has_record(2, b"call")
     assert (
@@ -167,8 +174,8 @@ def test_earlier_version_needs_no_secret_fingerprint(first, second):
 
 def test_secret_fingerprint_matches_the_protocol():
     """Other implementations must compute the same value."""
-    told = b"sipherd: which secret a node has\x02\x01"
-    assert make_secret_fingerprint(b"key", 0x102) == hmac.digest(b"key", told, "sha256")[:16]
+    hashed_text = b"sipherd: which secret a node has\x02\x01"
+    assert make_secret_fingerprint(b"key", 0x102) == hmac.digest(b"key", hashed_text, "sha256")[:16]
     assert make_secret_fingerprint(b"key", 1) != make_secret_fingerprint(b"key", 2)
 
 
@@ -190,8 +197,8 @@ def test_recorded_stream_is_replayed_correctly(stream):
     player = Player()
     assert player.play(frames[:-1]) == len(frames) - 1
     cluster = player.cluster
-    following = cluster.link_by_peer[1].receiver
-    assert (following.state, cluster.anti_entropy.is_synced()) == (LinkState.FOLLOWING, True)
+    receiver = cluster.link_by_peer[1].receiver
+    assert (receiver.state, cluster.anti_entropy.is_synced()) == (LinkState.FOLLOWING, True)
     assert player.play(frames[-1:]) == 1
     assert not cluster.membership.is_peer_alive(1, player.now), "the peer has sent BYE"
     assert result(cluster) == came_of_it

@@ -40,18 +40,21 @@ class SlowCluster(ManualCluster):
         }
 
 
-@pytest.mark.parametrize("way_ms", [300, 700])
+@pytest.mark.parametrize("delay_ms", [300, 700])
 @pytest.mark.parametrize("count", [2, 4])
 @pytest.mark.parametrize("writes_ms", [0, 5_000])
-def test_nodes_sync_although_each_welcome_arrives_after_the_next_hello(count, way_ms, writes_ms):
-    nodes = SlowCluster(count, way_ms)
+def test_nodes_sync_although_each_welcome_arrives_after_the_next_hello(count, delay_ms, writes_ms):
+    nodes = SlowCluster(count, delay_ms)
     while nodes.now < writes_ms:
         nodes.put(1 + nodes.now // STEP_MS % count, b"call%d" % nodes.now)
         nodes.step()
-    while nodes.peer_statuses() != {UP_TO_DATE_TEXT} and nodes.now < ClusterTimers().resync_interval_ms:
+    while (
+        nodes.peer_statuses() != {UP_TO_DATE_TEXT}
+        and nodes.now < ClusterTimers().resync_interval_ms
+    ):
         nodes.step()
     assert nodes.peer_statuses() == {UP_TO_DATE_TEXT}
-    for _ in range(2 * way_ms // STEP_MS):
+    for _ in range(2 * delay_ms // STEP_MS):
         nodes.step()
     for number in nodes.numbers:
         assert nodes.clusters[number].anti_entropy.is_synced()

@@ -76,8 +76,8 @@ class Scripted(ManualCluster):
     def run_and_collect(self, ms: int = 50) -> list[str]:
         """Run for `ms` and return the snapshot frames that node 1 sent, with their targets."""
         self.run(ms, 50)
-        said, self.snapshot_frames = self.snapshot_frames, []
-        return said
+        frames, self.snapshot_frames = self.snapshot_frames, []
+        return frames
 
     def request_snapshot(self, *nodes: int) -> None:
         for node in nodes:
@@ -143,7 +143,9 @@ def test_joiner_tries_another_donor_and_reports_why_it_waits():
     nodes.run_and_collect(1_500)
     first, head = nodes.current_request()
     nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, 5 - first, 1, head)
-    assert nodes.current_request() == (first, head), "a response from a node that was not asked is ignored"
+    assert nodes.current_request() == (first, head), (
+        "a response from a node that was not asked is ignored"
+    )
     nodes.inject_frame(FrameKind.SNAPSHOT_DEFERRED, first, 1, head)
     assert joiner.describe_sync_state() == f"not synced: node {first} is busy with another snapshot"
     assert nodes.run_and_collect() == [f"{5 - first} SNAPSHOT_REQUEST"]
@@ -178,7 +180,7 @@ def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
 @pytest.mark.parametrize("frames", [2, 3])
 def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     nodes = Scripted(2)
-    taker = nodes.clusters[1].anti_entropy
+    joiner = nodes.clusters[1].anti_entropy
     nodes.stores[1].commit(*ONE, "edge")
     nodes.clusters[1].resync_now(nodes.now)
     nodes.run_and_collect()
@@ -191,9 +193,9 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     for each in (request_id, request_id, request_id - 1):
         end = SnapshotEnd(each, 2, snapshot_checksum([ONE, OTHER]))
         nodes.inject_frame(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
-    assert taker.is_synced() == (frames == 2)
+    assert joiner.is_synced() == (frames == 2)
     if frames == 2:
-        assert taker.last_snapshot_summary == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
+        assert joiner.last_snapshot_summary == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
     assert nodes.run_and_collect() == ["2 SNAPSHOT_ACK"] * 2 * (frames == 2)
 
 
@@ -212,12 +214,15 @@ def test_joiner_reports_received_and_new_record_counts():
 
 def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
     nodes = Scripted(2)
-    taker = nodes.clusters[1].anti_entropy
+    joiner = nodes.clusters[1].anti_entropy
     nodes.clusters[1].resync_now(nodes.now)
     nodes.run_and_collect()
     nodes.send_snapshot_frame(0, ONE)
-    assert (nodes.run_and_collect(4_950), taker.is_transferring_snapshot) == (["2 SNAPSHOT_ACK"], True)
-    assert (nodes.run_and_collect(50), taker.is_transferring_snapshot) == ([], False)
+    assert (nodes.run_and_collect(4_950), joiner.is_transferring_snapshot) == (
+        ["2 SNAPSHOT_ACK"],
+        True,
+    )
+    assert (nodes.run_and_collect(50), joiner.is_transferring_snapshot) == ([], False)
 
 
 def test_complete_snapshot_ends_a_quarantine_even_if_empty():
@@ -248,7 +253,10 @@ def test_failed_repair_is_reported_and_retried_soon(error):
     cluster = nodes.clusters[1]
     cluster.link_by_peer[2].receiver.next_resync_at = 0
     cluster.set_enabled(True)
-    assert (nodes.run_and_collect(), cluster.anti_entropy.is_synced()) == (["2 SNAPSHOT_REQUEST"], True)
+    assert (nodes.run_and_collect(), cluster.anti_entropy.is_synced()) == (
+        ["2 SNAPSHOT_REQUEST"],
+        True,
+    )
 
     def refuse(*record: object) -> None:
         raise error("no room")

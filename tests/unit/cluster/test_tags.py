@@ -59,9 +59,9 @@ def test_nodes_agree_after_exchanging_all_tag_states(moves):
         else:
             nodes[number].deactivate("vip", WALL)
     for _ in range(3):
-        told = [each for node in nodes.values() for each in node.heartbeat_entries()]
+        states = [each for node in nodes.values() for each in node.heartbeat_entries()]
         for node in nodes.values():
-            for name, epoch, holder in reversed(told):
+            for name, epoch, holder in reversed(states):
                 node.on_peer_tag_state(name, epoch, holder, WALL)
     assert len({node.get("vip") for node in nodes.values()}) == 1
     assert sum(node.is_active("vip") for node in nodes.values()) <= 1

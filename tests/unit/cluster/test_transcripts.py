@@ -67,7 +67,9 @@ class TranscriptCluster(ManualCluster):
         end = self.now + ms
         while (at := min(self.next_iteration_at[number] for number in self.clusters)) <= end:
             self.now = max(at, self.now)
-            for number in [cluster for cluster in self.clusters if self.next_iteration_at[cluster] <= self.now]:
+            for number in [
+                cluster for cluster in self.clusters if self.next_iteration_at[cluster] <= self.now
+            ]:
                 self.run_node(number, self.clusters[number])
         self.now = end
 
@@ -87,7 +89,9 @@ class TranscriptCluster(ManualCluster):
             self.heartbeats[source] += 1
         else:
             text = describe_frame(frame) + " (lost)" * bool(lost)
-            self.sent_frames.setdefault((source, text), []).append((self.now - self.started_at, target))
+            self.sent_frames.setdefault((source, text), []).append(
+                (self.now - self.started_at, target)
+            )
         if lost:
             self.losses[lost] -= 1
         elif target in self.clusters:
@@ -100,24 +104,28 @@ class TranscriptCluster(ManualCluster):
         """Run one line of commands and return its outcome as text."""
         self.started_at = self.now
         for command in line.split("; "):
-            word, *given = command.split()
-            if word != "run":
-                self.next_iteration_at, self.due = (dict.fromkeys(self.numbers, self.now) for _ in range(2))
-            COMMANDS[word](self, *(int(each) if each.isdigit() else each for each in given))
-        words = []
+            verb, *arguments = command.split()
+            if verb != "run":
+                self.next_iteration_at, self.due = (
+                    dict.fromkeys(self.numbers, self.now) for _ in range(2)
+                )
+            COMMANDS[verb](self, *(int(each) if each.isdigit() else each for each in arguments))
+        items = []
         for (source, text), when in self.sent_frames.items():
             targets = dict.fromkeys(str(target) for _, target in when)
             many = f" ({len(when)} until {when[-1][0]})" if len(when) > len(targets) else ""
-            words.append(f"{when[0][0]} {source}>{''.join(targets)} {text}{many}")
+            items.append(f"{when[0][0]} {source}>{''.join(targets)} {text}{many}")
         if self.heartbeats:
-            words.append("beats " + " ".join(str(self.heartbeats[number]) for number in self.numbers))
+            items.append(
+                "beats " + " ".join(str(self.heartbeats[number]) for number in self.numbers)
+            )
         self.sent_frames.clear()
         self.heartbeats.clear()
-        return "; ".join([*words, *self.status_changes()])
+        return "; ".join([*items, *self.status_changes()])
 
     def status_changes(self) -> list[str]:
         """Return the status entries that changed since the last step."""
-        now, news = {}, dict[str, list[str]]()
+        now, changes = {}, dict[str, list[str]]()
         for number, cluster in self.clusters.items():
             now[f"{number}"] = cluster.anti_entropy.describe_sync_state()
             now[f"{number} of vip"] = (
@@ -140,11 +148,11 @@ class TranscriptCluster(ManualCluster):
                 now[f"{number} of {link.peer_node_id}"] = (
                     describe_peer_status(cluster, link, self.now) + serves
                 )
-        for who, said in now.items():
-            if self.states.get(who, INITIAL_STATUS.get(who[2:])) != said:
-                news.setdefault(said, []).append(who)
+        for node, text in now.items():
+            if self.states.get(node, INITIAL_STATUS.get(node[2:])) != text:
+                changes.setdefault(text, []).append(node)
         self.states = now
-        return [f"{', '.join(who)}: {said}" for said, who in news.items()]
+        return [f"{', '.join(node)}: {text}" for text, node in changes.items()]
 
 
 INITIAL_STATUS = {"of vip": "held by nobody", "of calls": "0"}
@@ -200,13 +208,16 @@ def play_transcript(nodes: str, *lines: str) -> str:
     out = [nodes]
     for line in lines:
         if not line.startswith("  "):
-            out += [line, fill(talk.run_line(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
+            out += [
+                line,
+                fill(talk.run_line(line), WIDTH, initial_indent="  ", subsequent_indent="  "),
+            ]
     for number, cluster in sorted(talk.clusters.items()):
         counted = sorted((+cluster.outbox.counters).items())
         ago = talk.wall(number) - cluster.replication.fully_replicated_until_ms
         settled = f"settled {ago} ms ago" if ago < WALL else "nothing settled"
-        words = [f"{name} {count}" for name, count in counted] + [settled]
-        out.append(f"  {number}: " + " ".join(words))
+        items = [f"{name} {count}" for name, count in counted] + [settled]
+        out.append(f"  {number}: " + " ".join(items))
     return "\n".join(filter(str.strip, out))
 
 

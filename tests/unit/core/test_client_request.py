@@ -27,12 +27,12 @@ from tests.support.calls.world import Sent, World, address
 LONG = 400
 
 
-def build(method: str, via: bytes, here: bytes) -> bytes:
+def build(method: str, via: bytes, hostport: bytes) -> bytes:
     name = method.encode()
     return (
         b"%b sip:bob@192.0.2.2 SIP/2.0\r\n%bMax-Forwards: 70\r\nFrom: <sip:%b>;tag=1\r\n"
         b"To: <sip:bob@192.0.2.2>\r\nCall-ID: 1\r\nCSeq: 1 %b\r\nContact: <sip:%b>\r\n\r\n"
-    ) % (name, via, here, name, here)
+    ) % (name, via, hostport, name, hostport)
 
 
 class ClientScenario:
@@ -60,7 +60,7 @@ class ClientScenario:
 
 
 @pytest.mark.parametrize(
-    ("method", "statuses", "told", "got"),
+    ("method", "statuses", "told", "methods"),
     [
         ("OPTIONS", [200], [200], ["OPTIONS"]),
         ("OPTIONS", [100, 404], [404], ["OPTIONS"]),
@@ -73,44 +73,46 @@ class ClientScenario:
         ("INVITE", [180], [0], ["INVITE", "CANCEL"]),  # no final response
     ],
 )
-def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, told, got):
-    asking = ClientScenario(tmp_path, method)
-    asking.send_to()
+def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, told, methods):
+    scenario = ClientScenario(tmp_path, method)
+    scenario.send_to()
     for status in statuses:
-        asking.reply(status)
-    asking.collect(asking.world.wait(LONG))
-    assert (asking.statuses, asking.received_methods) == (told, got)
-    assert asking.world.remaining_state() == (0, 0, 0)
+        scenario.reply(status)
+    scenario.collect(scenario.world.wait(LONG))
+    assert (scenario.statuses, scenario.received_methods) == (told, methods)
+    assert scenario.world.remaining_state() == (0, 0, 0)
 
 
 def test_abandoned_invite_reports_no_second_result(tmp_path):
-    asking = ClientScenario(tmp_path, "INVITE")
-    asking.send_to()
-    asking.reply(180)
-    asking.collect(asking.world.wait(33))
-    asking.reply(487)
-    assert (asking.statuses, asking.received_methods) == ([0], ["INVITE", "CANCEL", "ACK"])
+    scenario = ClientScenario(tmp_path, "INVITE")
+    scenario.send_to()
+    scenario.reply(180)
+    scenario.collect(scenario.world.wait(33))
+    scenario.reply(487)
+    assert (scenario.statuses, scenario.received_methods) == ([0], ["INVITE", "CANCEL", "ACK"])
 
 
 def test_each_late_2xx_to_abandoned_invite_gets_ack(tmp_path):
-    asking = ClientScenario(tmp_path, "INVITE")
-    asking.send_to()
-    asking.reply(180)
+    scenario = ClientScenario(tmp_path, "INVITE")
+    scenario.send_to()
+    scenario.reply(180)
     for seconds in (60, 10):
-        asking.collect(asking.world.wait(seconds))
-        asking.reply(200)
-    assert [message.method for message in asking.bob.received].count("ACK") == 2
+        scenario.collect(scenario.world.wait(seconds))
+        scenario.reply(200)
+    assert [message.method for message in scenario.bob.received].count("ACK") == 2
 
 
 def test_each_2xx_gets_its_ack(tmp_path):
-    asking = ClientScenario(tmp_path, "INVITE")
-    asking.send_to()
+    scenario = ClientScenario(tmp_path, "INVITE")
+    scenario.send_to()
     for number in (1, 2, 3):
-        asking.reply(200)
-        assert [message.method for message in asking.bob.received] == ["INVITE"] + ["ACK"] * number
-    invite, ack, *_ = asking.bob.received
+        scenario.reply(200)
+        assert [message.method for message in scenario.bob.received] == ["INVITE"] + [
+            "ACK"
+        ] * number
+    invite, ack, *_ = scenario.bob.received
     assert invite.branch != ack.branch, "the ACK is a separate transaction (RFC 3261 §17.1.1.3)"
-    assert asking.statuses == [200]
+    assert scenario.statuses == [200]
 
 
 def test_listener_determines_transport(tmp_path):
@@ -150,10 +152,10 @@ def test_unsendable_request_reports_503_immediately(tmp_path):
     uris = b"tel:110", b"sip:", b"sip:nowhere.example", b"sip:192.0.2.2", b"sip:[2001:db8::2]"
     for number, uri in enumerate(uris):
         (directory := tmp_path / f"{number}").mkdir()
-        asking = ClientScenario(directory, "OPTIONS")
-        asking.world.unreachable.add(asking.bob.at)
-        asking.send_to(uri)
-        assert (asking.statuses, asking.received_methods) == ([503], [])
+        scenario = ClientScenario(directory, "OPTIONS")
+        scenario.world.unreachable.add(scenario.bob.at)
+        scenario.send_to(uri)
+        assert (scenario.statuses, scenario.received_methods) == ([503], [])
 
 
 def test_byes_planned_again_after_crash_keep_their_cseq():
@@ -180,13 +182,13 @@ def test_byes_stay_pending_until_last_callee_completes(last):
 
 def test_callback_is_released_after_result(tmp_path):
     """The callback's owner references the request, and workers run without a cycle collector."""
-    asking = ClientScenario(tmp_path, "OPTIONS")
+    scenario = ClientScenario(tmp_path, "OPTIONS")
 
-    def hear(status: int) -> None:
+    def callback(status: int) -> None:
         """A callback that only the request references."""
 
-    asking.request.on_final_status, kept = hear, weakref.ref(hear)
-    del hear
-    asking.send_to()
-    asking.reply(200)
-    assert kept() is None
+    scenario.request.on_final_status, reference = callback, weakref.ref(callback)
+    del callback
+    scenario.send_to()
+    scenario.reply(200)
+    assert reference() is None

@@ -64,10 +64,10 @@ def test_emergency_is_detected_in_request_uri_or_to(uri, to):
 
 
 def test_raw_emergency_check_scans_only_start_of_message():
-    found = [
+    datagrams = [
         b"x" * size + b"\nTo: tel:112;" for size in (DATAGRAM_SCAN_BYTES - 13, DATAGRAM_SCAN_BYTES)
     ]
-    assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_NAMES).matches_datagram, found)] == [
+    assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_NAMES).matches_datagram, datagrams)] == [
         True,
         False,
     ]
@@ -107,8 +107,8 @@ def test_overloaded_server_accepts_emergency_call(tmp_path, uri, desk):
     overload(world)
     refused = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
     assert [str(datagram) for datagram in refused] == ["192.0.2.1:5060 503 Service Unavailable"]
-    taken = world.deliver(alice.request("INVITE", uri), ALICE)
-    assert str(taken[-1]) == f"192.0.2.9:5060 INVITE sip:{desk}@192.0.2.9:5060"
+    sent = world.deliver(alice.request("INVITE", uri), ALICE)
+    assert str(sent[-1]) == f"192.0.2.9:5060 INVITE sip:{desk}@192.0.2.9:5060"
 
 
 POLICY = """
@@ -126,8 +126,8 @@ def test_emergency_call_bypasses_policy_limits(tmp_path):
     script = tmp_path / "limits.py"
     script.write_text(POLICY)
     kit = PolicyKit(script, profiles=["trunk"])
-    called = ["sip:bob@example.com"] * 2 + ["sip:112@example.com"] * 20
-    seen = [kit.request("INVITE", uri)[-1].line.split()[0] for uri in called]
+    uris = ["sip:bob@example.com"] * 2 + ["sip:112@example.com"] * 20
+    seen = [kit.request("INVITE", uri)[-1].line.split()[0] for uri in uris]
     assert seen == ["INVITE", "503", *["INVITE"] * 20]
 
 
@@ -151,12 +151,12 @@ def test_emergency_number_is_recognised_in_any_notation():
     assert [names.is_emergency_number(user) for user in written] == [True, True, True, False, False]
 
 
-@pytest.mark.parametrize("called", ["sip:112@example.com", "urn:service:sos"])
-def test_service_urn_is_routed_like_emergency_number(tmp_path, called):
+@pytest.mark.parametrize("uri", ["sip:112@example.com", "urn:service:sos"])
+def test_service_urn_is_routed_like_emergency_number(tmp_path, uri):
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     body = "await request.relay_to(request.routes())"
     kit = with_policy(tmp_path, body, gateways=gateways, routes={"112": ["north"]})
-    assert str(kit.request("INVITE", called)[-1]) == "192.0.2.50:5060 INVITE sip:112@192.0.2.50"
+    assert str(kit.request("INVITE", uri)[-1]) == "192.0.2.50:5060 INVITE sip:112@192.0.2.50"
 
 
 def test_other_service_urns_are_not_dialled_as_emergency():

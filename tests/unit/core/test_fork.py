@@ -57,25 +57,25 @@ def ringing(
 
 
 def play_steps(flow: Flow, steps: list[tuple[str, int]], method: str) -> None:
-    for who, what in steps:
-        if who == "wait":
-            flow.wait(str(what))
-        elif who == "again":
+    for name, action in steps:
+        if name == "wait":
+            flow.wait(str(action))
+        elif name == "again":
             if flow.world.layer.server_transactions:  # otherwise it would be a new request
                 flow.retransmit("alice", method)
-        elif who == "cancel":
+        elif name == "cancel":
             if method == "INVITE":
                 flow.cancel("alice")
-        elif has_transaction(flow, who, method):
-            flow.reply(who, str(what), method)
+        elif has_transaction(flow, name, method):
+            flow.reply(name, str(action), method)
 
 
-def has_transaction(flow: Flow, who: str, method: str) -> bool:
-    """Return True if a branch to phone `who` still has a client transaction.
+def has_transaction(flow: Flow, name: str, method: str) -> bool:
+    """Return True if a branch to phone `name` still has a client transaction.
 
     Later responses are forwarded statelessly (R4).
     """
-    requests = [one for one in flow.phones[who].received if one.is_request]
+    requests = [one for one in flow.phones[name].received if one.is_request]
     return any(flow.world.layer.find_client_transaction(one.branch, method) for one in requests)
 
 
@@ -149,8 +149,8 @@ def test_messages_are_freed_once_a_branch_answers(tmp_path):
         None,
         b"",
     )
-    kept = [(branch.status, branch.response) for branch in context.branches]
-    assert kept == [(202, None), (487, None), (0, None)]
+    branch_states = [(branch.status, branch.response) for branch in context.branches]
+    assert branch_states == [(202, None), (487, None), (0, None)]
 
 
 def test_notify_forks_in_parallel_regardless_of_q(tmp_path):
@@ -210,7 +210,7 @@ def test_best_response_selection(statuses, chosen):
 
 
 @pytest.mark.parametrize(
-    ("called", "named", "is_told"),
+    ("called_host", "contact_host", "is_rebound"),
     [
         (b"192.0.2.2", b"192.0.2.2:6000", True),
         (b"192.0.2.2:5060", b"192.0.2.2", False),
@@ -218,28 +218,30 @@ def test_best_response_selection(statuses, chosen):
         (b"192.0.2.2", b"192.0.2.3:6000", False),
     ],
 )
-def test_contact_with_other_port_is_still_reached_at_called_address(called, named, is_told):
-    contact = b"Contact: <sip:bob@%b>\r\n" % named
+def test_contact_with_other_port_is_still_reached_at_called_address(
+    called_host, contact_host, is_rebound
+):
+    contact = b"Contact: <sip:bob@%b>\r\n" % contact_host
     answer = parse(build_response(request(), 200, b"OK", b"b", contact))
-    found = address_after_nat_rebinding(
-        answer, target_for(b"sip:bob@" + called), address("192.0.2.2:5060")
+    rebound = address_after_nat_rebinding(
+        answer, target_for(b"sip:bob@" + called_host), address("192.0.2.2:5060")
     )
-    assert found == (b"192.0.2.2:5060" if is_told else b"")
+    assert rebound == (b"192.0.2.2:5060" if is_rebound else b"")
 
 
-@pytest.mark.parametrize(("host", "reached"), [(9, b"203.0.113.8:40001"), (7, b"")])
-def test_contact_with_registered_host_is_reached_at_nat_address(host, reached):
+@pytest.mark.parametrize(("host", "expected"), [(9, b"203.0.113.8:40001"), (7, b"")])
+def test_contact_with_registered_host_is_reached_at_nat_address(host, expected):
     """The phone's NAT has public addresses on both sides."""
     seen = address("203.0.113.8:40001")
-    way = Gateway(GatewayEntry("nat", "sip:203.0.113.8:40001"), 0, keeps_request_uri=True)
+    gateway = Gateway(GatewayEntry("nat", "sip:203.0.113.8:40001"), 0, keeps_request_uri=True)
     # a target reached at another address than its URI
-    target = way.target(b"sip:bob@198.51.100.9", b"bob")
+    target = gateway.target(b"sip:bob@198.51.100.9", b"bob")
     contact = b"Contact: <sip:bob@198.51.100.%d:6000>\r\n" % host
     assert (
         responder_nat_address(
             parse(build_response(request(), 200, b"OK", b"b", contact)), target, seen
         )
-        == reached
+        == expected
     )
 
 
@@ -312,21 +314,24 @@ def test_challenges_of_two_branches_are_merged_for_caller(tmp_path, policy, more
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
     trying, *invites = kit.request("INVITE", "sip:bob@example.com")
     for invite, status, realm in zip(invites, (407, 403, 407), ("one", "no", "two"), strict=True):
-        said = {"Proxy-Authenticate": f'Digest realm="{realm}"', "Record-Route": "<sip:inner;lr>"}
-        last = kit.answer(invite, status, headers=said)
-    (answer,) = [datagram for datagram in last if not datagram.message.is_request]
-    asked = sorted(answer.message.named(b"Proxy-Authenticate"))
-    assert asked == [b'Digest realm="one"', b'Digest realm="two"']
-    assert (answer.header("X-Seen"), answer.message.via_count) == (seen, 1)
-    assert answer.header("Call-ID") == trying.header("Call-ID")
-    assert (b"sip:inner" in answer.data) == ("hide" not in policy)
+        headers = {
+            "Proxy-Authenticate": f'Digest realm="{realm}"',
+            "Record-Route": "<sip:inner;lr>",
+        }
+        last = kit.answer(invite, status, headers=headers)
+    (response,) = [datagram for datagram in last if not datagram.message.is_request]
+    challenges = sorted(response.message.named(b"Proxy-Authenticate"))
+    assert challenges == [b'Digest realm="one"', b'Digest realm="two"']
+    assert (response.header("X-Seen"), response.message.via_count) == (seen, 1)
+    assert response.header("Call-ID") == trying.header("Call-ID")
+    assert (b"sip:inner" in response.data) == ("hide" not in policy)
 
 
 def test_2xx_crossing_policy_rejection_is_forwarded(tmp_path):
     """A callee has answered, so the caller must get the 2xx (RFC 3261 §16.7 step 5)."""
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1]); request.reply(480)")
-    _, invite, refusal = kit.request("INVITE", "sip:bob@example.com", listener=1)
-    assert refusal.message.status == 480
+    _, invite, rejection = kit.request("INVITE", "sip:bob@example.com", listener=1)
+    assert rejection.message.status == 480
     (answer,) = kit.answer(invite, 299)
     assert (str(answer), answer.listener) == ("192.0.2.1:5060 299 Answer", 1)
 
@@ -361,14 +366,14 @@ def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_pat
     assert kit.world.remaining_state() == (0, 0, 0)
 
 
-@pytest.mark.parametrize(("ending", "sent"), [([], 1), (["reply desk 200 MESSAGE"], 0)])
-def test_message_tries_next_flow_unless_already_delivered(tmp_path, ending, sent):
+@pytest.mark.parametrize(("final_step", "sent"), [([], 1), (["reply desk 200 MESSAGE"], 0)])
+def test_message_tries_next_flow_unless_already_delivered(tmp_path, final_step, sent):
     flow = Flow(tmp_path)
     flow.run(["registered alice 192.0.2.1:5060", "registered desk 192.0.2.4:5060 user=bob"])
     for name, host in (("spare", 3), ("bob", 2)):
         flow.run([f"phone {name} 192.0.2.{host}:5060 user=bob", "wait 1", "show Max-Breadth"])
         flow.register(name, contact=FLOW.format(host, host))
-    flow.run(["request alice MESSAGE sip:bob@example.com", *ending])
+    flow.run(["request alice MESSAGE sip:bob@example.com", *final_step])
     other = "spare <- MESSAGE sip:bob@192.0.2.3:5060 [vias 2, mf 69] | Max-Breadth: 30"
     assert flow.reply("bob", "430", "MESSAGE") == [other] * sent
 
@@ -397,15 +402,15 @@ def test_only_invite_branches_are_cancelled(tmp_path):
     assert [datagram.line for datagram in kit.answer(quick, 200)] == ["200 Answer"]
 
 
-@pytest.mark.parametrize("is_heard", [True, False])
-def test_cancelling_caller_gets_487_rather_than_earlier_486(tmp_path, is_heard):
+@pytest.mark.parametrize("has_response", [True, False])
+def test_cancelling_caller_gets_487_rather_than_earlier_486(tmp_path, has_response):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     _, busy, ringing = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(busy, 486)
     kit.answer(ringing, 180)
     kit.hang_up()
-    datagrams = kit.answer(ringing, 487) if is_heard else kit.advance(32.1)
-    assert datagrams[-1].line == ("487 Answer" if is_heard else "487 Request Terminated")
+    datagrams = kit.answer(ringing, 487) if has_response else kit.advance(32.1)
+    assert datagrams[-1].line == ("487 Answer" if has_response else "487 Request Terminated")
 
 
 def test_malformed_target_does_not_affect_other_branches(tmp_path):
@@ -442,12 +447,14 @@ def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
     kit = kit_of(tmp_path, TWO_USERS)
     for user, number, q in (("bob", 4, "0.5"), ("carol", 5, "1"), ("carol", 6, "0.5")):
         kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{number}:5060", q=q)
-    asked, sent = [], kit.request("INVITE", "sip:bob@example.com")
+    contacts, sent = [], kit.request("INVITE", "sip:bob@example.com")
     while invites := [each for each in sent if each.line.startswith("INVITE")]:
-        asked += called_hosts(invites)
+        contacts += called_hosts(invites)
         sent = [then for each in invites for then in kit.answer(each, 486)]
-    assert sorted(each[8:9] for each in asked) == ["2", "3", "4", "5", "6"]
-    assert asked[2] == "192.0.2.5:5060", "the highest-q targets of both relays are called at once"
+    assert sorted(each[8:9] for each in contacts) == ["2", "3", "4", "5", "6"]
+    assert contacts[2] == "192.0.2.5:5060", (
+        "the highest-q targets of both relays are called at once"
+    )
 
 
 @pytest.mark.parametrize(
@@ -464,9 +471,9 @@ def test_ring_on_applies_per_relay_call(tmp_path):
     first = "await request.relay(request.lookup()[:1], ring_on=True)"
     kit = kit_of(tmp_path, f"{first}; request.relay(request.lookup()[1:])")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.4:5060")
-    declines, rings = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)[1:]
+    declining, rings = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)[1:]
     kit.answer(rings, 180)
-    assert "CANCEL" in [datagram.message.method for datagram in kit.answer(declines, 603)]
+    assert "CANCEL" in [datagram.message.method for datagram in kit.answer(declining, 603)]
 
 
 def test_relay_to_empty_list_does_not_end_running_fork(tmp_path):
@@ -476,8 +483,8 @@ def test_relay_to_empty_list_does_not_end_running_fork(tmp_path):
     assert [each.line for each in kit.answer(invites[0], 180)] == ["180 Answer"]
 
 
-@pytest.mark.parametrize(("status", "heard"), [(404, 404), (503, 500)])
-def test_policy_gets_outcome_of_each_relay(tmp_path, status, heard):
+@pytest.mark.parametrize(("status", "expected"), [(404, 404), (503, 500)])
+def test_policy_gets_outcome_of_each_relay(tmp_path, status, expected):
     """The status is the one that the caller would get (RFC 3261 §16.7 step 6)."""
     lines = (
         "one = await request.relay(request.lookup()[:1])",
@@ -486,7 +493,7 @@ def test_policy_gets_outcome_of_each_relay(tmp_path, status, heard):
     )
     kit = kit_of(tmp_path, "\n".join(lines))
     second = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], status)[-1]
-    assert kit.answer(second, 486)[-1].line == f"299 {heard} 486 486"
+    assert kit.answer(second, 486)[-1].line == f"299 {expected} 486 486"
 
 
 @pytest.mark.parametrize("status", [300, 302, 399])
@@ -530,8 +537,8 @@ def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
     _, *others = kit.answer(first, 480)
     assert {*desks} - {*called_hosts(others)} == {desks[number] for number in (0, 4, 8, 14)}
     assert [kit.answer(datagram, 480) for datagram in others][-1][-1].line == "480 Answer"
-    said = {"to": b"sip:all@example.com", "tried": MAX_BRANCHES, "left_out": 3}
-    assert kit.log == [f"too many targets {said}"]
+    fields = {"to": b"sip:all@example.com", "tried": MAX_BRANCHES, "left_out": 3}
+    assert kit.log == [f"too many targets {fields}"]
     assert [len(group) for group in group_by_q([target_for(b"sip:a")] * (MAX_BRANCHES + 1))] == [
         MAX_BRANCHES
     ]
@@ -584,7 +591,7 @@ def test_dns_failover_uses_configured_timeout(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("method", "ending"),
+    ("method", "final_step"),
     [
         ("INVITE", "cancel alice"),
         ("INVITE", "reply desk 603"),
@@ -592,7 +599,7 @@ def test_dns_failover_uses_configured_timeout(tmp_path):
     ],
 )
 @pytest.mark.parametrize(
-    ("contacts", "then"),
+    ("contacts", "next_step"),
     [
         (["<sip:bob@two.example.net>"], "wait 40"),
         (["<sip:bob@two.example.net>"], "reply bob 503 {}"),
@@ -601,7 +608,7 @@ def test_dns_failover_uses_configured_timeout(tmp_path):
     ],
 )
 def test_no_other_address_or_flow_is_tried_after_cancel_or_6xx(
-    tmp_path, contacts, then, method, ending
+    tmp_path, contacts, next_step, method, final_step
 ):
     flow = Flow(tmp_path)
     flow.run(["world names=two.example.net:192.0.2.2:5060+192.0.2.3:5060"])
@@ -612,9 +619,9 @@ def test_no_other_address_or_flow_is_tried_after_cancel_or_6xx(
         flow.wait("1")
     sent = flow.request("alice", method, "sip:bob@example.com")
     assert {line.split()[0] for line in sent if "Trying" not in line} == {"bob", "desk"}
-    sent = flow.run([ending, then.format(method), "wait 40"])
+    sent = flow.run([final_step, next_step.format(method), "wait 40"])
     assert not [line for line in sent if "spare" in line]
-    assert flow.phones["alice"].received[-1].status == (603 if "603" in ending else 487)
+    assert flow.phones["alice"].received[-1].status == (603 if "603" in final_step else 487)
 
 
 def test_message_is_not_sent_to_name_resolved_after_6xx(tmp_path):
@@ -628,8 +635,8 @@ def test_message_is_not_sent_to_name_resolved_after_6xx(tmp_path):
 
 def test_branch_ringing_after_its_timeout_gets_cancel_with_reason(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup(), silence=2)")
-    _, declines, late = kit.request("INVITE", "sip:bob@example.com")
-    kit.answer(declines, 603)
+    _, declining, late = kit.request("INVITE", "sip:bob@example.com")
+    kit.answer(declining, 603)
     assert kit.advance(2.1)[-1].line == "603 Answer"
     (cancel,) = kit.answer(late, 180)
     assert cancel.header("Reason") == 'SIP;cause=603;text="Decline"'
@@ -637,10 +644,10 @@ def test_branch_ringing_after_its_timeout_gets_cancel_with_reason(tmp_path):
 
 @pytest.mark.parametrize("timeout", [5, None])
 def test_branch_started_after_6xx_does_not_inherit_its_reason(tmp_path, timeout):
-    then = f"request.relay([target_for('sip:box@192.0.2.9')], timeout={timeout})"
-    kit = kit_of(tmp_path, f"await request.relay(request.lookup()); {then}")
-    _, declines, rings = kit.request("INVITE", "sip:bob@example.com")
-    kit.answer(declines, 603)
+    second_relay = f"request.relay([target_for('sip:box@192.0.2.9')], timeout={timeout})"
+    kit = kit_of(tmp_path, f"await request.relay(request.lookup()); {second_relay}")
+    _, declining, rings = kit.request("INVITE", "sip:bob@example.com")
+    kit.answer(declining, 603)
     kit.answer(kit.answer(rings, 486)[-1], 180)
     assert {
         datagram.header("Reason") for datagram in kit.advance(182) if "CANCEL" in datagram.line
@@ -648,12 +655,12 @@ def test_branch_started_after_6xx_does_not_inherit_its_reason(tmp_path, timeout)
 
 
 def test_6xx_crossing_2xx_is_ignored(tmp_path):
-    flow, told = ringing(tmp_path, ("1.0", "1.0", "1.0")), []
-    flow.world.worker.send_to_anycast_peers = told.append
+    flow, statuses = ringing(tmp_path, ("1.0", "1.0", "1.0")), []
+    flow.world.worker.send_to_anycast_peers = statuses.append
     flow.run(["reply bob 200", "reply bob2 603", "show Reason"])
     (cancel,) = flow.reply("bob3", "180")
     assert cancel.endswith('Reason: SIP;cause=200;text="Call completed elsewhere"')
-    assert (len(told), flow.world.count("sipherd:internal_errors")) == (1, 0)
+    assert (len(statuses), flow.world.count("sipherd:internal_errors")) == (1, 0)
 
 
 def test_reason_for_unusable_target_is_logged(tmp_path):
@@ -700,7 +707,10 @@ def test_active_branches_count_against_max_breadth(tmp_path, breadth, phones):
 def test_additional_branch_needs_remaining_max_breadth(tmp_path):
     kit = kit_of(tmp_path, "for phone in request.lookup(): request.relay([phone])")
     assert (
-        len(called_hosts(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))) == 1
+        len(
+            called_hosts(kit.request("INVITE", "sip:bob@example.com", headers={"Max-Breadth": "1"}))
+        )
+        == 1
     )
 
 
@@ -737,8 +747,10 @@ def test_send_request_gets_distinct_branch_per_incoming_request(tmp_path):
     kit = with_policy(tmp_path, "await request.send_request('OPTIONS', 'sip:192.0.2.8')")
     changes = (b"", b""), (b"CSeq: 1", b"CSeq: 2"), (b"tag=a", b"tag=b")
     vias = [(f"192.0.2.1;branch=z9hG4bK{number}",) for number in range(3)]
-    came = [request("MESSAGE", vias=v).data.replace(*c) for v, c in zip(vias, changes, strict=True)]
-    assert len({kit.receive(each)[-1].message.branch for each in came}) == 3
+    datagrams = [
+        request("MESSAGE", vias=v).data.replace(*c) for v, c in zip(vias, changes, strict=True)
+    ]
+    assert len({kit.receive(each)[-1].message.branch for each in datagrams}) == 3
 
 
 def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
@@ -749,7 +761,7 @@ def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("then", "status", "code"),
+    ("statement", "status", "code"),
     [
         ("pass", 486, 486),
         ("pass", 200, 200),
@@ -761,9 +773,9 @@ def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
         ("await request.sleep(9)", 486, 487),
     ],
 )
-def test_call_joining_profile_after_relay_leaves_it_again(tmp_path, then, status, code):
+def test_call_joining_profile_after_relay_leaves_it_again(tmp_path, statement, status, code):
     """The INVITE was forwarded without Record-Route, so the proxy will see no BYE."""
-    policy = f"outcome = request.relay(); request.join_profile('caller', 'alice'); {then}"
+    policy = f"outcome = request.relay(); request.join_profile('caller', 'alice'); {statement}"
     kit = with_policy(tmp_path, policy, profiles=["caller"])
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     assert Task(kit.world.worker).profile_size("caller") == 1
@@ -835,8 +847,8 @@ def test_local_responses_of_fork_include_received_and_rport(tmp_path, method, st
     """RFC 3581 §4."""
     kit = with_policy(tmp_path, "request.relay(timeout=6)")
     kit.receive(request(method, vias=("10.0.0.7;branch=z9hG4bKa;rport",)).data)
-    (answer,) = [datagram for datagram in kit.advance(6.1) if datagram.message.status == status]
-    assert (answer.message.via.received, answer.message.via.rport) == (b"192.0.2.1", 5060)
+    (response,) = [datagram for datagram in kit.advance(6.1) if datagram.message.status == status]
+    assert (response.message.via.received, response.message.via.rport) == (b"192.0.2.1", 5060)
 
 
 def test_on_reply_can_change_response_headers(tmp_path):
@@ -852,15 +864,15 @@ def test_on_reply_can_change_response_headers(tmp_path):
 
 def test_failure_stays_topology_hidden_if_other_branch_corrupts_via(tmp_path):
     kit = kit_of(tmp_path, "request.hide(); request.relay(request.lookup())")
-    _, busy, odd = kit.request("INVITE", "sip:bob@example.com")
+    _, busy, corrupting = kit.request("INVITE", "sip:bob@example.com")
     kit.answer(busy, 486, headers={"Record-Route": "<sip:inner;lr>"})
-    odd.data = odd.data.replace(b";th=", b";lost=", 1)
-    answer = kit.answer(odd, 486)[-1]
-    assert (answer.line, b"sip:inner" in answer.data) == ("486 Answer", False)
+    corrupting.data = corrupting.data.replace(b";th=", b";lost=", 1)
+    response = kit.answer(corrupting, 486)[-1]
+    assert (response.line, b"sip:inner" in response.data) == ("486 Answer", False)
 
 
-@pytest.mark.parametrize(("last", "heard"), [(487, "487 Answer"), (600, "600 Answer")])
-def test_all_branches_are_cancelled_and_last_may_set_final_response(tmp_path, last, heard):
+@pytest.mark.parametrize(("last", "expected"), [(487, "487 Answer"), (600, "600 Answer")])
+def test_all_branches_are_cancelled_and_last_may_set_final_response(tmp_path, last, expected):
     kit = kit_of(tmp_path, "request.relay(request.lookup())")
     for host in (4, 5, 6):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
@@ -871,7 +883,7 @@ def test_all_branches_are_cancelled_and_last_may_set_final_response(tmp_path, la
     reasons = [each.header("Reason") for each in sent if each.line.startswith("CANCEL")]
     assert reasons == ([None] * 5 if last == 487 else ['SIP;cause=600;text="Busy Everywhere"'] * 4)
     sent = [then for each in others for then in kit.answer(each, 486)] + kit.answer(final, last)
-    assert [each.line for each in sent if each.to != final.to][-1] == heard
+    assert [each.line for each in sent if each.to != final.to][-1] == expected
 
 
 def test_outcome_is_best_response_of_last_relay(tmp_path):

@@ -89,7 +89,7 @@ async def count_and_reply(request: Any) -> None:
 def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
     world, changed = World(tmp_path, policy=policy, listeners=LISTENERS), []
     world.worker.features[PolicySqlClient] = PolicySqlClient(
-        lambda *asked: changed.append(asked), world.counters, world.worker.log
+        lambda *query: changed.append(query), world.counters, world.worker.log
     )
     world.worker.features[HttpLookupClient] = HttpLookupClient(
         0, 0, changed.append, world.worker.pending_operations, world.counters, world.worker.log

@@ -33,11 +33,11 @@ def test_content_type_given_with_body_overrides_added_header():
 
 
 def test_contact_too_long_for_dialog_record_is_not_stored():
-    changes, ours = HeaderChanges(request()), ServerIdentity([CALLER], ())
+    changes, identity = HeaderChanges(request()), ServerIdentity([CALLER], ())
     longest = b"sip:a@b;".ljust(MAX_DIALOG_CONTACT_BYTES, b"x")
-    for uri, kept in ((longest, longest), (longest + b"x", b"")):
+    for uri, stored in ((longest, longest), (longest + b"x", b"")):
         changes.replace(b"Contact", b"<%b>" % uri)
-        assert find_policy_contact_uri(changes, ours) == kept
+        assert find_policy_contact_uri(changes, identity) == stored
 
 
 def test_replaced_body_does_not_count_against_size_limit():

@@ -65,10 +65,10 @@ def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, trans
 )
 def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
-    way = LargeRequestTcpSelector(1_300).tcp_address_if_large(
+    tcp_address = LargeRequestTcpSelector(1_300).tcp_address_if_large(
         request(to_tag=to_tag), target, CARRIER, 0.0
     )
-    assert way == (address_with_transport(CARRIER, TCP) if by_tcp else None)
+    assert tcp_address == (address_with_transport(CARRIER, TCP) if by_tcp else None)
 
 
 def test_request_of_exactly_the_limit_uses_udp(node):
@@ -86,7 +86,9 @@ def test_udp_fallback_tries_both_addresses_of_a_name(node):
     assert sent.to == CARRIER
     full = build_response(sent.message, 503, b"Full", b"tag")
     assert [each.to for each in node.deliver(full, CARRIER)] == [BOB]
-    (again,) = node.send_message("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
+    (again,) = node.send_message(
+        "sip:49301@gw.example.net"
+    )  # UDP at once: the TCP failure is cached
     node.deliver(build_response(again.message, 503, b"Full", b"tag"), CARRIER)
     assert node.send_message("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
         "TCP is still tried for an address that has not failed"

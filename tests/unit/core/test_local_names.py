@@ -18,7 +18,7 @@ def identity(*listeners: str) -> ServerIdentity:
 
 
 @pytest.mark.parametrize(
-    ("uri", "ours"),
+    ("uri", "is_local"),
     [
         ("sip:bob@example.com", True),
         ("sip:bob@EXAMPLE.com:5060", True),
@@ -37,8 +37,8 @@ def identity(*listeners: str) -> ServerIdentity:
         ("urn:service:sos", False),
     ],
 )
-def test_is_ours(uri, ours):
-    assert identity().is_ours(parse_uri(uri.encode())) is ours
+def test_is_ours(uri, is_local):
+    assert identity().is_ours(parse_uri(uri.encode())) is is_local
 
 
 def test_domain_is_local_at_default_port_and_named_at_any_port():
@@ -52,8 +52,10 @@ def test_own_host_name_is_local():
     one = ServerIdentity(
         [address(listener) for listener in LISTENERS], (b"example.com",), local_host_ports=[b"sip1"]
     )
-    found = {port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")}
-    assert found == {b"": True, b":5080": True, b":5070": False}
+    is_local_by_port = {
+        port: one.is_ours(parse_uri(b"sip:sip1" + port)) for port in (b"", b":5080", b":5070")
+    }
+    assert is_local_by_port == {b"": True, b":5080": True, b":5070": False}
 
 
 def test_local_uri_cache_is_cleared_when_domains_change():
@@ -116,40 +118,42 @@ def test_via_and_route_prefixes_are_prebuilt():
     [(0, 0, 0), (0b011, 0, 0), (0b110, 0, 2), (0b010, 0, 1), (0b101, 1, 0)],
 )
 def test_listener_with_route_to_destination_is_chosen(leading, preferred, listener):
-    here = [address(one) for one in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")]
-    ours = ServerIdentity(here, (), (), here, lambda _: leading)
-    assert ours.find_listener_with_ip_route(address("203.0.113.9:5060"), preferred) == listener
+    listeners = [
+        address(one) for one in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")
+    ]
+    server = ServerIdentity(listeners, (), (), listeners, lambda _: leading)
+    assert server.find_listener_with_ip_route(address("203.0.113.9:5060"), preferred) == listener
 
 
 def test_advertised_address_is_local():
-    ours = ServerIdentity([address("10.0.0.5:5060")], (), (), [address("203.0.113.5:5070")])
-    for known in ("sip:10.0.0.5", "sip:bob@203.0.113.5:5070"):
-        assert ours.is_ours(parse_uri(known.encode()))
-    assert not ours.is_ours(parse_uri(b"sip:203.0.113.5"))
-    assert ours.via_prefixes[0].startswith(b"Via: SIP/2.0/UDP 203.0.113.5:5070;")
-    assert ours.listener_by_socket == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
+    server = ServerIdentity([address("10.0.0.5:5060")], (), (), [address("203.0.113.5:5070")])
+    for uri in ("sip:10.0.0.5", "sip:bob@203.0.113.5:5070"):
+        assert server.is_ours(parse_uri(uri.encode()))
+    assert not server.is_ours(parse_uri(b"sip:203.0.113.5"))
+    assert server.via_prefixes[0].startswith(b"Via: SIP/2.0/UDP 203.0.113.5:5070;")
+    assert server.listener_by_socket == {b"203.0.113.5:5070": 0, b"10.0.0.5:5060": 0}
 
 
 def test_multihomed_listener_choice_for_every_transport():
-    here = [address("10.0.0.5:5060"), address("203.0.113.5:5060")]
+    listeners = [address("10.0.0.5:5060"), address("203.0.113.5:5060")]
     streams = tuple(
-        address_with_transport(one, transport) for transport in (TCP, TLS) for one in here
+        address_with_transport(one, transport) for transport in (TCP, TLS) for one in listeners
     )
     outside = 0b10 | 0b1010 << FIRST_STREAM_LISTENER_ID
-    ours = ServerIdentity(here, (), streams, (), lambda _: outside)
+    server = ServerIdentity(listeners, (), streams, (), lambda _: outside)
     to = address("198.51.100.1:5060")
-    assert ours.find_listener_with_ip_route(to, 0) == 1
+    assert server.find_listener_with_ip_route(to, 0) == 1
     assert (
-        ours.find_listener_with_ip_route(address_with_transport(to, TCP), 0)
+        server.find_listener_with_ip_route(address_with_transport(to, TCP), 0)
         == FIRST_STREAM_LISTENER_ID + 1
     )
     assert (
-        ours.find_listener_with_ip_route(
+        server.find_listener_with_ip_route(
             address_with_transport(to, TLS), FIRST_STREAM_LISTENER_ID + 2
         )
         == FIRST_STREAM_LISTENER_ID + 3
     )
-    assert ours.select_listener(to, 0, 1) == 0  # an explicitly chosen listener
+    assert server.select_listener(to, 0, 1) == 0  # an explicitly chosen listener
     both = tuple(address_with_transport(address(listener), TCP) for listener in LISTENERS[1::-1])
     mixed = ServerIdentity([address(listener) for listener in LISTENERS[:2]], (), both)
     assert (
@@ -159,14 +163,17 @@ def test_multihomed_listener_choice_for_every_transport():
 
 
 def test_stream_listeners_use_advertised_address():
-    here, known = address("10.0.0.5:5060"), address("203.0.113.5:5060")
-    by_tcp = address_with_transport(here, TCP), address_with_transport(known, TCP)
-    ours = ServerIdentity([here], (), by_tcp[:1], [known, by_tcp[1]])
+    listener, advertised = address("10.0.0.5:5060"), address("203.0.113.5:5060")
+    by_tcp = address_with_transport(listener, TCP), address_with_transport(advertised, TCP)
+    server = ServerIdentity([listener], (), by_tcp[:1], [advertised, by_tcp[1]])
     assert (
-        ours.via_prefixes[FIRST_STREAM_LISTENER_ID] == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
+        server.via_prefixes[FIRST_STREAM_LISTENER_ID]
+        == b"Via: SIP/2.0/TCP 203.0.113.5:5060;branch="
     )
-    assert ours.contact_address(FIRST_STREAM_LISTENER_ID, b"") == b"203.0.113.5:5060;transport=tcp"
-    assert [ours.listener_by_socket[one.uri_target] for one in by_tcp] == [
+    assert (
+        server.contact_address(FIRST_STREAM_LISTENER_ID, b"") == b"203.0.113.5:5060;transport=tcp"
+    )
+    assert [server.listener_by_socket[one.uri_target] for one in by_tcp] == [
         FIRST_STREAM_LISTENER_ID
     ] * 2
 
@@ -179,49 +186,54 @@ def test_first_domain_is_default_domain():
 
 
 def test_preferred_listener_wins_if_it_has_a_route():
-    here = [address("192.0.2.1:5060"), address("192.0.2.2:5060")]
-    ours = ServerIdentity(here, (), (), here, lambda _: 0b11)
-    assert ours.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == 1
-    assert ours.find_listener_with_ip_route(address("[2001:db8::9]:5060"), 1) == -1
+    listeners = [address("192.0.2.1:5060"), address("192.0.2.2:5060")]
+    server = ServerIdentity(listeners, (), (), listeners, lambda _: 0b11)
+    assert server.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == 1
+    assert server.find_listener_with_ip_route(address("[2001:db8::9]:5060"), 1) == -1
 
 
 def test_our_name_aliases_are_local():
-    here = address("10.0.0.5:5060")
+    listener = address("10.0.0.5:5060")
     streams = (
-        address_with_transport(here, TCP),
+        address_with_transport(listener, TCP),
         address_with_transport(address("10.0.0.5:5061"), TLS),
     )
-    ours = ServerIdentity(
-        [here], (b"example.com",), (*streams, address_with_transport(address("10.0.0.6:1"), TLS))
+    server = ServerIdentity(
+        [listener],
+        (b"example.com",),
+        (*streams, address_with_transport(address("10.0.0.6:1"), TLS)),
     )
-    ours.add_host_names([b"SBC.example.net:5071", b"plain.example.net"])
+    server.add_host_names([b"SBC.example.net:5071", b"plain.example.net"])
     for uri, side in (
         (b"sip:sbc.example.net:5071;transport=tls;lr", FIRST_STREAM_LISTENER_ID + 1),
         (b"sip:sbc.example.net:5071;transport=tcp;lr", FIRST_STREAM_LISTENER_ID),
         (b"sip:sbc.example.net:5071;lr", -1),  # UDP: any listener with a route
         (b"sip:plain.example.net:5060;lr", -1),
     ):
-        assert ours.is_ours(parse_uri(uri))
-        assert ours.listener_for_route_uri(parse_uri(uri), 7) == side
-    assert ours.domains.aor_key_for_uri(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
-    assert ours.is_listening_address(b"sbc.example.net", 5071)
-    assert sorted(ours.transports) == [b"tcp", b"tls", b"udp"]
-    of_three = ServerIdentity([here], (), streams, node=3)
+        assert server.is_ours(parse_uri(uri))
+        assert server.listener_for_route_uri(parse_uri(uri), 7) == side
+    assert (
+        server.domains.aor_key_for_uri(parse_uri(b"sip:bob@sbc.example.net")) == b"bob@example.com"
+    )
+    assert server.is_listening_address(b"sbc.example.net", 5071)
+    assert sorted(server.transports) == [b"tcp", b"tls", b"udp"]
+    of_three = ServerIdentity([listener], (), streams, node=3)
     vias = of_three.via_prefixes[0], of_three.via_prefixes[FIRST_STREAM_LISTENER_ID]
     # needed by a node that does not have the connection
     assert [b";node=3;" in via for via in vias] == [True, False]
-    assert ours.listener_for_route_uri(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
-    assert ours.find_compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER_ID + 1
-    assert ours.contact_address(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1") == b"sbc:1;transport=tls"
+    assert server.listener_for_route_uri(parse_uri(b"sip:10.0.0.5;lr"), 7) == 0
+    assert server.find_compatible_listener(streams[1], 0) == FIRST_STREAM_LISTENER_ID + 1
+    assert server.contact_address(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1") == b"sbc:1;transport=tls"
     assert (
-        ours.via_prefix(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1") == b"Via: SIP/2.0/TLS sbc:1;branch="
+        server.via_prefix(FIRST_STREAM_LISTENER_ID + 1, b"sbc:1")
+        == b"Via: SIP/2.0/TLS sbc:1;branch="
     )
     # UDP responses are sent to the address
-    assert ours.via_prefix(0, b"sbc:1") == ours.via_prefixes[0]
+    assert server.via_prefix(0, b"sbc:1") == server.via_prefixes[0]
 
 
 def test_listener_of_other_address_family_is_not_chosen():
-    here = [address(one) for one in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")]
-    for leading, found in ((0b101, 2), (0b001, 1)):
-        ours = ServerIdentity(here, (), (), here, lambda _, ways=leading: ways)
-        assert ours.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == found
+    listeners = [address(one) for one in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")]
+    for leading, expected in ((0b101, 2), (0b001, 1)):
+        server = ServerIdentity(listeners, (), (), listeners, lambda _, routes=leading: routes)
+        assert server.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == expected

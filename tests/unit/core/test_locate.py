@@ -40,17 +40,19 @@ def test_next_hops_are_equal_only_if_all_fields_are():
 
 
 @pytest.mark.parametrize(
-    ("way", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)]
+    ("transport_param", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)]
 )
-def test_default_port_per_transport(way, port):
-    assert hop_address_if_ip_literal(NextHop(b"192.0.2.7", 0, way)).port == port
-    address = hop_address_if_ip_literal(NextHop(b"192.0.2.7", 7, way))
-    assert (address.port, address.name) == (7, b"192.0.2.7" if way == b"tls" else b"")
+def test_default_port_per_transport(transport_param, port):
+    assert hop_address_if_ip_literal(NextHop(b"192.0.2.7", 0, transport_param)).port == port
+    address = hop_address_if_ip_literal(NextHop(b"192.0.2.7", 7, transport_param))
+    assert (address.port, address.name) == (7, b"192.0.2.7" if transport_param == b"tls" else b"")
 
 
 def test_longest_name_is_normalised_for_query_and_certificate():
     name = b".".join([b"x" * 63] * 4)[:253]
-    located, _ = search(NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): address_result(b"192.0.2.7")})
+    located, _ = search(
+        NextHop(name.upper() + b".", 1, b"tls"), {(name, "A"): address_result(b"192.0.2.7")}
+    )
     assert [target.name for target in located.targets] == [name]
 
 
@@ -163,14 +165,19 @@ def test_non_unicast_address_is_neither_used_nor_resolved(host):
 
 def test_explicit_port_skips_naptr_and_srv():
     nobody = b"224.0.1.75"
-    zone = {(b"7.example.com", "A"): address_result(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
+    zone = {
+        (b"7.example.com", "A"): address_result(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")
+    }
     located, dns_queries = search(NextHop(b"7.Example.COM.", 5070, b""), zone, ip_versions=(4,))
     assert hostports(located) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
     assert dns_queries == [DnsQuery(b"7.example.com", "A")]
 
 
 def test_without_naptr_and_srv_address_records_are_used_with_5060():
-    zone = {(b"example.com", "A"): address_result(b"192.0.2.1"), (b"example.com", "AAAA"): address_result(b"2001:db8::1")}
+    zone = {
+        (b"example.com", "A"): address_result(b"192.0.2.1"),
+        (b"example.com", "AAAA"): address_result(b"2001:db8::1"),
+    }
     located, dns_queries = search(NextHop(b"example.com", 0, b""), zone)
     assert hostports(located) == [b"192.0.2.1:5060", b"[2001:db8::1]:5060"]
     assert [query.record_type for query in dns_queries] == ["NAPTR", "SRV", "A", "AAAA"]
@@ -208,9 +215,9 @@ def test_naptr_selects_srv_name():
     assert dns_queries[1] == DnsQuery(b"first.example.com", "SRV")
 
 
-@pytest.mark.parametrize("answer", [FAILED, DnsResult(NAPTRS[:1], 60)])
-def test_unusable_naptr_falls_back_to_srv(answer):
-    zone = {(b"example.com", "NAPTR"): answer, (b"example.com", "A"): address_result(b"192.0.2.1")}
+@pytest.mark.parametrize("result", [FAILED, DnsResult(NAPTRS[:1], 60)])
+def test_unusable_naptr_falls_back_to_srv(result):
+    zone = {(b"example.com", "NAPTR"): result, (b"example.com", "A"): address_result(b"192.0.2.1")}
     located, dns_queries = search(NextHop(b"example.com", 0, b""), zone, transports=(UDP, TCP, WS))
     assert [target.transport for target in located.targets] == [UDP]
     services = [query.name for query in dns_queries if query.record_type == "SRV"]
@@ -225,8 +232,8 @@ def test_domain_that_declines_udp_is_reached_over_tcp():
     hop = NextHop(b"example.com", 0, b"")
     declined = NextHopResult((), "the domain offers no SIP over UDP")
     silent = NextHopResult((), "DNS timeout")
-    refusal = zone[b"_sip._udp.example.com", "SRV"]
-    for by_tcp, located in ((DnsResult(), declined), (refusal, declined), (FAILED, silent)):
+    declining_srv = zone[b"_sip._udp.example.com", "SRV"]
+    for by_tcp, located in ((DnsResult(), declined), (declining_srv, declined), (FAILED, silent)):
         zone[b"_sip._tcp.example.com", "SRV"] = by_tcp
         assert search(hop, zone, transports=(UDP, TCP))[0] == located
     zone[b"_sip._tcp.example.com", "SRV"] = DnsResult((Srv(0, 0, 5070, b"example.com"),), 60)
@@ -252,7 +259,7 @@ def test_srv_failover_order_with_ports():
 
 
 @pytest.mark.parametrize(
-    ("hop", "zone", "words"),
+    ("hop", "zone", "reason"),
     [
         (NextHop(b"example.com", 5060, b""), {}, "no such host"),
         (
@@ -262,7 +269,10 @@ def test_srv_failover_order_with_ports():
         ),
         (
             NextHop(b"example.com", 0, b"udp"),
-            {(b"_sip._udp.example.com", "SRV"): FAILED, (b"example.com", "A"): address_result(b"192.0.2.1")},
+            {
+                (b"_sip._udp.example.com", "SRV"): FAILED,
+                (b"example.com", "A"): address_result(b"192.0.2.1"),
+            },
             "DNS timeout",
         ),
         (
@@ -283,17 +293,19 @@ def test_srv_failover_order_with_ports():
         (NextHop(b"a\x00b.example.com", 0, b""), {}, "not a host name"),
     ],
 )
-def test_resolution_failure_reasons(hop, zone, words):
+def test_resolution_failure_reasons(hop, zone, reason):
     located, _ = search(hop, zone)
     assert located.targets == ()
-    assert words in located.failure_reason
+    assert reason in located.failure_reason
 
 
 def test_huge_dns_results_are_truncated():
     records = tuple(Srv(i, 0, 6000 + i, b"h%d.example.com" % i) for i in reversed(range(200)))
     zone: Zone = {(b"_sip._udp.example.com", "SRV"): DnsResult(records, 60)}
     for record in records:
-        zone[(record.target, "A")] = address_result(*(b"10.0.%d.%d" % (record.priority, i) for i in range(200)))
+        zone[(record.target, "A")] = address_result(
+            *(b"10.0.%d.%d" % (record.priority, i) for i in range(200))
+        )
     located, dns_queries = search(NextHop(b"example.com", 0, b"udp"), zone, ip_versions=(4,))
     assert [target.port for target in located.targets] == [6000] * 8 + [6001] * 8
     assert [query.name for query in dns_queries[1:]] == [b"h%d.example.com" % i for i in range(8)]
@@ -329,7 +341,7 @@ def test_srv_order_is_permutation_sorted_by_priority(records, draws):
 
 
 @pytest.mark.parametrize(
-    ("answer", "seconds"),
+    ("result", "seconds"),
     [
         (address_result(b"192.0.2.1"), 60),
         (DnsResult((b"192.0.2.1",), 9_999), 300),
@@ -338,13 +350,13 @@ def test_srv_order_is_permutation_sorted_by_priority(records, draws):
         (FAILED, 2),
     ],
 )
-def test_cache_keeps_results_for_their_ttl(answer, seconds):
+def test_cache_keeps_results_for_their_ttl(result, seconds):
     cache = DnsCache(max_ttl=300)
     query = DnsQuery(b"example.com", "A")
     cache.put(query, address_result(b"192.0.2.9"), 999.0)  # an older result, replaced below
-    cache.put(query, answer, 1_000.0)
+    cache.put(query, result, 1_000.0)
     if seconds:
-        assert cache.get(query, 1_000.0 + seconds - 0.01) == answer
+        assert cache.get(query, 1_000.0 + seconds - 0.01) == result
     assert cache.get(query, 1_000.0 + seconds) is None
     assert len(cache) == 0
 
@@ -359,9 +371,9 @@ def test_cache_size_is_limited():
     cache.put(DnsQuery(b"h7", "A"), DnsResult(), 1.0)
     assert cache.get(DnsQuery(b"h7", "A"), 2.0) == DnsResult()
     assert len(cache) == 3
-    none = DnsCache(capacity=0)
-    none.put(DnsQuery(b"h", "A"), address_result(b"192.0.2.1"), 0.0)
-    assert len(none) == 0
+    disabled = DnsCache(capacity=0)
+    disabled.put(DnsQuery(b"h", "A"), address_result(b"192.0.2.1"), 0.0)
+    assert len(disabled) == 0
 
 
 def test_naptr_chooses_among_supported_transports():

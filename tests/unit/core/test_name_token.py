@@ -26,7 +26,7 @@ def test_names_token_is_readable_only_with_secret():
 def test_another_node_decrypts_any_bytes_for_same_call_only():
     texts, node = [b"\xff\x80 <sip:a@b>"], Signer(b"sixteen bytes or more")
     token = encrypt_token(SIGNER, b"call", texts, True)
-    assert [decrypt_token(node, bound, token, True) for bound in (b"call", b"")] == [texts, []]
+    assert [decrypt_token(node, call_id, token, True) for call_id in (b"call", b"")] == [texts, []]
 
 
 def test_token_cache_is_limited():
@@ -45,7 +45,7 @@ def test_foreign_or_corrupt_token_yields_nothing():
 
 
 @pytest.mark.parametrize(
-    ("contact", "there"),
+    ("contact", "expected"),
     [
         (b"<sip:alice@10.0.0.1:5062;ob>;expires=9", b"<sip:alice@pbx.example>;expires=9"),
         (b'<sip:10.0.0.1:5062>;+sip.instance="<u>"', b'<sip:pbx.example>;+sip.instance="<u>"'),
@@ -56,5 +56,5 @@ def test_foreign_or_corrupt_token_yields_nothing():
         (b"*", b"<sip:pbx.example>"),
     ],
 )
-def test_contact_host_is_replaced(contact, there):
-    assert contact_with_host(contact, b"pbx.example") == there
+def test_contact_host_is_replaced(contact, expected):
+    assert contact_with_host(contact, b"pbx.example") == expected

@@ -53,12 +53,14 @@ def test_new_request_gets_503_with_random_retry_after(world, alice):
     overload(world)
     seen = set()
     for _ in range(20):
-        [answer] = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE, 1)
-        assert answer.line == "503 Service Unavailable"
-        assert (answer.to, answer.listener) == (ALICE, 1)
-        seen.add(int(answer.header("Retry-After") or ""))
+        [response] = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE, 1)
+        assert response.line == "503 Service Unavailable"
+        assert (response.to, response.listener) == (ALICE, 1)
+        seen.add(int(response.header("Retry-After") or ""))
     assert 10 <= min(seen) < max(seen) <= 20
-    times = {retry_after_header(world.worker.load_shedder, drawn) for drawn in range(99)}
+    times = {
+        retry_after_header(world.worker.load_shedder, random_value) for random_value in range(99)
+    }
     assert times == {b"Retry-After: %d\r\n" % seconds for seconds in range(10, 21)}
     assert world.count("sipherd:shed_options") == world.count("sipherd:shed_answered") == 20
     assert world.remaining_state() == (0, 0, 0)
@@ -70,9 +72,9 @@ def test_light_overload_sheds_only_some_requests(world, alice):
     shedder.shed_fraction = 0.5
     shedder.decide_admission(KIND_OPTIONS, 0xFFFFFFFF)
     shedder.observe_queue_delay(0.0, 0.0, world.now)
-    asked = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
-    told = {line for data in asked for line in lines(world, alice, data)}
-    assert told == {"200 OK", "503 Service Unavailable"}
+    requests = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
+    status_lines = {line for data in requests for line in lines(world, alice, data)}
+    assert status_lines == {"200 OK", "503 Service Unavailable"}
 
 
 def test_shed_requests_are_counted_per_kind(world, alice):
@@ -86,8 +88,8 @@ def test_shed_requests_are_counted_per_kind(world, alice):
         bob.request("MESSAGE", "sip:alice@example.com"),
         bob.request("OPTIONS", "sip:example.com"),
     ):
-        [answer] = world.deliver(data, ALICE)
-        assert answer.line.startswith("503")
+        [response] = world.deliver(data, ALICE)
+        assert response.line.startswith("503")
     for name in ("refreshes", "registers", "invites", "others", "options"):
         assert world.count(f"sipherd:shed_{name}") == 1
 
@@ -164,21 +166,21 @@ def test_requests_are_accepted_again_after_overload(world, alice):
 def test_request_classification(world, alice, method, kind):
     new = parse(alice.request(method, "sip:example.com"))
     assert classify_for_load_shedding(world.worker, new, ALICE) == kind
-    within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
+    in_dialog = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
     # a REGISTER is never in a dialog
     expected = KIND_NEW_REGISTER if method == "REGISTER" else KIND_ESTABLISHED_CALL
-    assert classify_for_load_shedding(world.worker, within, ALICE) == expected
+    assert classify_for_load_shedding(world.worker, in_dialog, ALICE) == expected
 
 
 def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
-    here = AuthWorld(tmp_path)
-    phone = Phone(here, b"alice", b"wonderland")
+    node = AuthWorld(tmp_path)
+    phone = Phone(node, b"alice", b"wonderland")
     challenge = phone.request_challenges()[0]
     answering = phone.authorization(challenge)
 
     def kind(headers: bytes) -> int:
         return classify_for_load_shedding(
-            here.worker, parse(phone.build_request(b"REGISTER", headers)), PHONE
+            node.worker, parse(phone.build_request(b"REGISTER", headers)), PHONE
         )
 
     assert kind(b"") == KIND_NEW_REGISTER
@@ -187,21 +189,21 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
         kind(answering.replace(challenge.nonce, b"0" * len(challenge.nonce))) == KIND_NEW_REGISTER
     )
     assert kind(b"Authorization: Digest nonsense\r\n") == KIND_NEW_REGISTER
-    here.wait(301)
+    node.wait(301)
     assert kind(answering) == KIND_NEW_REGISTER, "the nonce has expired"
 
 
 def test_shedding_decision_depends_on_salt(world, alice):
     """Otherwise an attacker who knows the code could craft requests that are never shed."""
     overload(world)
-    asked, told = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
+    requests, decisions = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
     for salt in (1, 2):
         world.worker.load_shedder.hash_salt = salt
-        told.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in asked])
-    assert told[0] != told[1]
+        decisions.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in requests])
+    assert decisions[0] != decisions[1]
 
 
 def test_503_is_sent_from_receiving_listener(world, alice):
     overload(world)
-    (answer,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE, 1)
-    assert (answer.message.status, answer.listener) == (503, 1)
+    (response,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE, 1)
+    assert (response.message.status, response.listener) == (503, 1)

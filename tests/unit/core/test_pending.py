@@ -89,8 +89,8 @@ def test_result_resumes_the_policy(tmp_path):
     assert world.worker.pending_operations.count == 1
     policy.operations[0].finish("found")
     policy.operations[0].finish("too late to matter")
-    (answer,) = world.collect()
-    assert answer.message.status == 486
+    (response,) = world.collect()
+    assert response.message.status == 486
     assert policy.results == ["found"]
     assert world.worker.pending_operations.count == 0
     assert {sent.message.status for sent in world.wait(10)} == {486}, (
@@ -102,8 +102,8 @@ def test_result_resumes_the_policy(tmp_path):
 def test_timeout_resumes_policy_with_late(tmp_path):
     world, policy = world_of(tmp_path)
     world.deliver(invite(1), PHONE)
-    (answer,) = world.wait(2.0)
-    assert answer.message.status == 503
+    (response,) = world.wait(2.0)
+    assert response.message.status == 503
     assert policy.results == [TIMED_OUT]
     assert world.worker.pending_operations.count == 0
     assert world.count("sipherd:pendings_late") == 1
@@ -116,8 +116,8 @@ def test_result_may_arrive_before_await(tmp_path):
         pending.finish(486)
         request.reply(await pending)
 
-    (answer,) = World(tmp_path, policy=policy).deliver(invite(1), PHONE)
-    assert answer.message.status == 486
+    (response,) = World(tmp_path, policy=policy).deliver(invite(1), PHONE)
+    assert response.message.status == 486
 
 
 @pytest.mark.compiled  # reaching the limit is slow in plain Python
@@ -125,8 +125,8 @@ def test_operations_over_limit_are_late_immediately(tmp_path):
     world, policy = world_of(tmp_path)
     for number in range(bounds.MAX_PENDING_POLICY_LOOKUPS):
         world.deliver(invite(number), PHONE)
-    (answer,) = world.deliver(invite(bounds.MAX_PENDING_POLICY_LOOKUPS), PHONE)
-    assert answer.message.status == 503
+    (response,) = world.deliver(invite(bounds.MAX_PENDING_POLICY_LOOKUPS), PHONE)
+    assert response.message.status == 503
     assert policy.results == [TIMED_OUT]
     assert world.count("sipherd:pendings_refused") == 1
 
@@ -141,8 +141,8 @@ def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
     for directory, policy in (("a", nobody), ("b", another)):
         (tmp_path / directory).mkdir()
         world = World(tmp_path / directory, policy=policy)
-        (answer,) = world.deliver(invite(1), PHONE)
-        assert answer.message.status == 500
+        (response,) = world.deliver(invite(1), PHONE)
+        assert response.message.status == 500
         assert world.count("sipherd:policy_errors") == 1
 
 
@@ -157,9 +157,9 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
         request.reply(486)
 
     world = World(tmp_path, policy=policy)
-    found = [world.deliver(invite(number), PHONE)[-1].message.status for number in (1, 2)]
+    statuses = [world.deliver(invite(number), PHONE)[-1].message.status for number in (1, 2)]
     shared.finish(None)
-    assert [*found, world.collect()[-1].message.status] == [100, 500, 486]
+    assert [*statuses, world.collect()[-1].message.status] == [100, 500, 486]
 
 
 def test_timeouts_are_rounded_to_few_distinct_values():
@@ -174,13 +174,13 @@ def test_timeouts_are_rounded_to_few_distinct_values():
 
 def test_internal_messages_reach_their_handler(tmp_path):
     world = World(tmp_path)
-    told: list[bytes] = []
-    world.worker.internal_message_handlers[7] = told.append
+    received: list[bytes] = []
+    world.worker.internal_message_handlers[7] = received.append
     world.worker.internal_message_handlers[9] = raising_policy(RuntimeError())
     for data in (b"\x09fails", b"\x07hello", b"\x08nobody knows", b""):
         world.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, data)])
-    assert (told, world.collect()) == ([b"hello"], [])
-    assert [world.count(f"sipherd:internal_{what}") for what in ("messages", "errors")] == [4, 1]
+    assert (received, world.collect()) == ([b"hello"], [])
+    assert [world.count(f"sipherd:internal_{kind}") for kind in ("messages", "errors")] == [4, 1]
 
 
 # -- HTTP lookups: limited in number, completed once, and network errors never raise --
@@ -214,21 +214,24 @@ class HttpGetScenario:
 
 
 def test_http_get_returns_matching_result_once(tmp_path):
-    asking = HttpGetScenario(tmp_path)
-    asking.world.deliver(invite(1), PHONE)
-    (query,) = asking.queries
+    scenario = HttpGetScenario(tmp_path)
+    scenario.world.deliver(invite(1), PHONE)
+    (query,) = scenario.queries
     assert query == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
-    asking.lookups.on_result(encode_http_result(query.lookup_id + 1, 200, LOOKUP_OK, b"not ours"))
-    assert asking.results == []
+    scenario.lookups.on_result(encode_http_result(query.lookup_id + 1, 200, LOOKUP_OK, b"not ours"))
+    assert scenario.results == []
     for body in (b'{"x": 1}', b"again"):
-        asking.lookups.on_result(encode_http_result(query.lookup_id, 200, LOOKUP_OK, body))
-    (answer,) = asking.results
-    assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
-    assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
-    assert (asking.lookups.lookups_by_id, asking.world.worker.pending_operations.count) == ({}, 0)
-    asking.world.wait(1)  # past the query's deadline
-    assert asking.world.count("sipherd:lookups") == 1
-    assert asking.world.count("sipherd:lookup_failures") == 0
+        scenario.lookups.on_result(encode_http_result(query.lookup_id, 200, LOOKUP_OK, body))
+    (result,) = scenario.results
+    assert (result.ok, result.json(), result.failure) == (True, {"x": 1}, "")
+    assert [sent.line for sent in scenario.world.collect()] == ["486 Busy Here"]
+    assert (scenario.lookups.lookups_by_id, scenario.world.worker.pending_operations.count) == (
+        {},
+        0,
+    )
+    scenario.world.wait(1)  # past the query's deadline
+    assert scenario.world.count("sipherd:lookups") == 1
+    assert scenario.world.count("sipherd:lookup_failures") == 0
 
 
 class HttpPostScenario(HttpGetScenario):
@@ -237,47 +240,47 @@ class HttpPostScenario(HttpGetScenario):
 
 
 def test_http_post_passes_body_content_type_and_timeout(tmp_path):
-    asking = HttpPostScenario(tmp_path)
-    asking.world.deliver(invite(1), PHONE)
-    assert asking.queries == [HttpLookupRequest((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
+    scenario = HttpPostScenario(tmp_path)
+    scenario.world.deliver(invite(1), PHONE)
+    assert scenario.queries == [HttpLookupRequest((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
 
 
 def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
-    asking = HttpGetScenario(tmp_path)
+    scenario = HttpGetScenario(tmp_path)
     for seconds in (1.001, 0.0001):
-        asking.lookups.start_lookup(URL, None, "", seconds, asking.world.now)
-    assert [each.timeout_ms for each in asking.queries] == [1_001, 1]
+        scenario.lookups.start_lookup(URL, None, "", seconds, scenario.world.now)
+    assert [each.timeout_ms for each in scenario.queries] == [1_001, 1]
     assert round_timeout(bounds.MAX_LOOKUP_SECONDS + 1) == bounds.MAX_LOOKUP_SECONDS
 
 
 def test_timed_out_lookup_is_discarded(tmp_path):
-    asking = HttpGetScenario(tmp_path)
-    asking.world.deliver(invite(1), PHONE)
-    asking.world.wait(0.4)
-    assert asking.results == []
-    asking.world.wait(0.2)
-    assert asking.results == [HttpResult(failure="no answer in time")]
-    assert asking.lookups.lookups_by_id == {}
-    assert asking.world.count("sipherd:lookup_failures") == 1
+    scenario = HttpGetScenario(tmp_path)
+    scenario.world.deliver(invite(1), PHONE)
+    scenario.world.wait(0.4)
+    assert scenario.results == []
+    scenario.world.wait(0.2)
+    assert scenario.results == [HttpResult(failure="no answer in time")]
+    assert scenario.lookups.lookups_by_id == {}
+    assert scenario.world.count("sipherd:lookup_failures") == 1
     logged = {"server": "192.0.2.80", "reason": "no answer in time"}
-    assert ("warning", "HTTP lookup failed", logged) in asking.world.log.events
-    asking.lookups.on_result(encode_http_result(asking.queries[0].lookup_id, 200, LOOKUP_OK))
+    assert ("warning", "HTTP lookup failed", logged) in scenario.world.log.events
+    scenario.lookups.on_result(encode_http_result(scenario.queries[0].lookup_id, 200, LOOKUP_OK))
 
 
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
 def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
-    asking = HttpGetScenario(tmp_path, has_space=what_is_full != "the ring")
-    pendings = asking.world.worker.pending_operations
-    if asking.has_space:
+    scenario = HttpGetScenario(tmp_path, has_space=what_is_full != "the ring")
+    pendings = scenario.world.worker.pending_operations
+    if scenario.has_space:
         fill_pending_slots(pendings)
     before = pendings.count
-    asking.world.deliver(invite(1), PHONE)
-    assert asking.results == [HttpResult(failure="too many lookups are pending")]
-    assert (asking.lookups.lookups_by_id, pendings.count) == ({}, before)
-    assert asking.world.count("sipherd:pendings_refused") == asking.has_space
+    scenario.world.deliver(invite(1), PHONE)
+    assert scenario.results == [HttpResult(failure="too many lookups are pending")]
+    assert (scenario.lookups.lookups_by_id, pendings.count) == ({}, before)
+    assert scenario.world.count("sipherd:pendings_refused") == scenario.has_space
     logged = {"server": "192.0.2.80", "reason": "too many lookups are pending"}
-    assert ("warning", "HTTP lookup failed", logged) in asking.world.log.events
-    assert asking.world.count("sipherd:lookup_failures") == 1
+    assert ("warning", "HTTP lookup failed", logged) in scenario.world.log.events
+    assert scenario.world.count("sipherd:lookup_failures") == 1
 
 
 @pytest.mark.parametrize(("status", "ok"), [(199, False), (299, True), (300, False)])
@@ -286,14 +289,14 @@ def test_only_2xx_http_status_is_ok(status, ok):
 
 
 def test_lookup_failure_has_a_description(tmp_path):
-    asking = HttpGetScenario(tmp_path)
-    asking.world.deliver(invite(1), PHONE)
-    asking.lookups.on_result(
-        encode_http_result(asking.queries[0].lookup_id, 0, LOOKUP_RESPONSE_TOO_LARGE)
+    scenario = HttpGetScenario(tmp_path)
+    scenario.world.deliver(invite(1), PHONE)
+    scenario.lookups.on_result(
+        encode_http_result(scenario.queries[0].lookup_id, 0, LOOKUP_RESPONSE_TOO_LARGE)
     )
-    (answer,) = asking.results
-    assert (answer.ok, answer.failure) == (False, FAILURE_TEXTS[LOOKUP_RESPONSE_TOO_LARGE])
-    assert answer.json("nothing") == "nothing"
+    (result,) = scenario.results
+    assert (result.ok, result.failure) == (False, FAILURE_TEXTS[LOOKUP_RESPONSE_TOO_LARGE])
+    assert result.json("nothing") == "nothing"
 
 
 def test_http_query_encoding_round_trip():
@@ -381,10 +384,10 @@ def test_policy_timeout_is_passed_to_database(kit):
             request.reply(299, f"{done.count} {done.failure}")
         """
     )
-    asked: list[float] = []
+    timeouts: list[float] = []
 
     def ask(*query: Any) -> None:
-        asked.append(query[3])
+        timeouts.append(query[3])
         harness.database.ask(*query)
 
     harness.world.worker.features[PolicySqlClient] = PolicySqlClient(
@@ -395,7 +398,7 @@ def test_policy_timeout_is_passed_to_database(kit):
         (True, "299 0 no database can be asked"),
     ):
         assert harness.request("OPTIONS", "sip:1@example.com")[-1].line == line
-    assert asked == [2.5, 1.5] * 2
+    assert timeouts == [2.5, 1.5] * 2
     names = ("sql_queries", "sql_query_failures")
     assert [harness.count(f"sipherd:{name}") for name in names] == [4, 2]
 
@@ -507,10 +510,10 @@ def test_query_parameter_round_trip(value):
     seconds, statement, values = decode_sql_query(
         encode_sql_query("with x SELECT :a", {"a": value}, 1.001)
     )
-    found = values["a"]
+    decoded = values["a"]
     assert (seconds, statement) == (1.001, "with x SELECT :a")
-    assert found == (value.decode("utf-8", "replace") if isinstance(value, bytes) else value)
-    assert type(found) is (str if isinstance(value, bytes) else type(value))
+    assert decoded == (value.decode("utf-8", "replace") if isinstance(value, bytes) else value)
+    assert type(decoded) is (str if isinstance(value, bytes) else type(value))
 
 
 def test_surrogate_bool_and_unused_parameters():
@@ -523,8 +526,8 @@ def test_surrogate_bool_and_unused_parameters():
 
 def test_enum_member_is_encoded_as_its_value():
     for member in (HTTPStatus.GONE, Enum("Tariff", {"FLAT": "flat"}, type=str).FLAT):
-        found = decode_sql_query(encode_sql_query("SELECT :a", {"a": member}, 1.0))[2]["a"]
-        assert (found, type(found)) == (member.value, type(member.value))
+        decoded = decode_sql_query(encode_sql_query("SELECT :a", {"a": member}, 1.0))[2]["a"]
+        assert (decoded, type(decoded)) == (member.value, type(member.value))
 
 
 @pytest.mark.parametrize(
@@ -537,10 +540,10 @@ def test_malformed_encoded_query_is_rejected(fields):
 
 def test_storage_result_is_converted_to_sql_result():
     rows: list[FieldValues] = [[b"a", b"b"], [b"1", None], [b"2", b"x"]]
-    answer = to_sql_result(StorageResult(QueryStatus.ANSWERED, rows))
-    assert answer == SqlResult([{"a": b"1", "b": None}, {"a": b"2", "b": b"x"}])
-    assert answer.ok
-    assert answer.first == {"a": b"1", "b": None}
+    result = to_sql_result(StorageResult(QueryStatus.ANSWERED, rows))
+    assert result == SqlResult([{"a": b"1", "b": None}, {"a": b"2", "b": b"x"}])
+    assert result.ok
+    assert result.first == {"a": b"1", "b": None}
     empty = to_sql_result(StorageResult(QueryStatus.ANSWERED, []))
     assert (empty.ok, empty.first) == (True, {})
     for status in (

@@ -67,8 +67,8 @@ def test_policy_error_yields_500(tmp_path: Path, name: str) -> None:
         request.reply(200)
 
     world = World(tmp_path, policy=policy)
-    (answer,) = world.deliver(INVITE, PHONE)
-    assert answer.message.status == 500
+    (response,) = world.deliver(INVITE, PHONE)
+    assert response.message.status == 500
     assert world.count("sipherd:policy_errors") == 1
 
 
@@ -100,11 +100,13 @@ UNAWAITED = {
 def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
     """An unawaited `authorize()` is truthy and would accept every request."""
     kit = authenticating_kit(tmp_path, UNAWAITED[name])
-    (answer,) = kit.request("REGISTER", "sip:example.com", headers={"Contact": "<sip:a@192.0.2.1>"})
-    assert answer.line == "500 Server Internal Error"
+    (response,) = kit.request(
+        "REGISTER", "sip:example.com", headers={"Contact": "<sip:a@192.0.2.1>"}
+    )
+    assert response.line == "500 Server Internal Error"
     assert kit.count("sipherd:policy_errors") == 1
-    (told,) = [each for each in kit.log if each.startswith("policy failed")]
-    assert f"missing await for {name.partition(',')[0]}()" in told
+    (log_line,) = [each for each in kit.log if each.startswith("policy failed")]
+    assert f"missing await for {name.partition(',')[0]}()" in log_line
     assert kit.count("registrar:accepted_regs") == 0
 
 
@@ -250,14 +252,14 @@ def test_error_is_identified_and_logged_by_its_last_frames() -> None:
     """The call depth does not matter, and the locals of the frames are released."""
     script, names = "x" * 900, {"__name__": "proxy_rules"}
     exec(compile(DEEP_STACK_POLICY, script, "exec"), names)
-    faults, noted = PolicyErrorCounter(), []
-    for depth, which in ((20, 0), (30, 0), (20, 1)):
+    faults, reports = PolicyErrorCounter(), []
+    for depth, variant in ((20, 0), (30, 0), (20, 1)):
         with pytest.raises(KeyError) as raised:
-            names["down"](depth, which, "much")
-        noted.append((*faults.record_error(raised.value), policy_error_location(raised.value)))
+            names["down"](depth, variant, "much")
+        reports.append((*faults.record_error(raised.value), policy_error_location(raised.value)))
         assert raised.traceback[-1].locals == {}
-    told = [(times, len(trace), trace[-16:], place) for times, trace, place in noted]
-    assert told == [
+    summaries = [(times, len(trace), trace[-16:], location) for times, trace, location in reports]
+    assert summaries == [
         (1, MAX_TRACEBACK_CHARACTERS, "line 7, in down\n", f"{script}:7"),
         (2, 0, "", f"{script}:7"),
         (1, MAX_TRACEBACK_CHARACTERS, "line 6, in down\n", f"{script}:6"),

@@ -18,30 +18,34 @@ IDENTITY_HEADER_NAMES = ("P-Asserted-Identity", "P-Preferred-Identity", "Remote-
 CARRIER = "198.51.100.50:5060"
 
 
-@pytest.mark.parametrize(("status", "dies"), [(200, False), (486, False), (200, True)])
+@pytest.mark.parametrize(("status", "crashes"), [(200, False), (486, False), (200, True)])
 @pytest.mark.parametrize("trusted", ["", "address", "gateway"])
 def test_withheld_identity_is_sent_only_to_trusted_peers(
-    trusted: str, status: int, dies: bool
+    trusted: str, status: int, crashes: bool
 ) -> None:
     carriers = {"north": {"uri": f"sip:{CARRIER}"}} if trusted == "gateway" else {}
     kit = PolicyKit(EXAMPLES.parent / "routing.py", gateways={"carriers": {"members": carriers}})
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=WITHHELD_IDENTITY)
+    *_, invite = kit.request(
+        "INVITE", "sip:bob@example.com", source=CARRIER, headers=WITHHELD_IDENTITY
+    )
     assert invite.header("P-Asserted-Identity") is None
-    if dies:
+    if crashes:
         gateways = kit.world.worker.features.get(Gateways)
         kit.world.start_worker()
         kit.world.worker.features[Gateways] = gateways
     if trusted == "address":
         kit.add_address(0, "198.51.100.50", port=5060)
-    *_, answer = kit.answer(invite, status, headers={**WITHHELD_IDENTITY, "Contact": "<sip:bob@10.0.0.7>"})
-    assert (answer.header("P-Asserted-Identity") is not None) == bool(trusted)
-    assert (";callee=" in str(answer.header("Record-Route"))) == (status == 200), (
+    *_, response = kit.answer(
+        invite, status, headers={**WITHHELD_IDENTITY, "Contact": "<sip:bob@10.0.0.7>"}
+    )
+    assert (response.header("P-Asserted-Identity") is not None) == bool(trusted)
+    assert (";callee=" in str(response.header("Record-Route"))) == (status == 200), (
         "the callee's public address is still recorded"
     )
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
-    *_, answer = kit.answer(invite, status, headers={**WITHHELD_IDENTITY, "Privacy": "none"})
-    assert answer.header("P-Asserted-Identity") == "<tel:+4930>", "no privacy was requested"
+    *_, response = kit.answer(invite, status, headers={**WITHHELD_IDENTITY, "Privacy": "none"})
+    assert response.header("P-Asserted-Identity") == "<tel:+4930>", "no privacy was requested"
 
 
 @pytest.mark.parametrize("handler", ["", "def on_reply(request, reply):\n    pass\n"])
@@ -50,9 +54,11 @@ def test_merged_challenge_does_not_leak_withheld_identity(tmp_path: Path, handle
     for host in (2, 3):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
     for invite in kit.request("INVITE", "sip:bob@example.com", source=CARRIER)[1:]:
-        *_, answer = kit.answer(invite, 401, headers={**WITHHELD_IDENTITY, "WWW-Authenticate": "Digest a=b"})
-    assert len(answer.message.named(b"WWW-Authenticate")) == 2
-    assert answer.header("P-Asserted-Identity") is None
+        *_, response = kit.answer(
+            invite, 401, headers={**WITHHELD_IDENTITY, "WWW-Authenticate": "Digest a=b"}
+        )
+    assert len(response.message.named(b"WWW-Authenticate")) == 2
+    assert response.header("P-Asserted-Identity") is None
 
 
 @pytest.mark.parametrize(("work", "seen"), [("", "1"), ("; 1 / 0", None)])
@@ -65,37 +71,39 @@ def test_on_reply_does_not_leak_withheld_identity(
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
     twice = {**WITHHELD_IDENTITY, "p-asserted-identity": "<sip:+4930@example.com>"}
-    *_, answer = kit.answer(invite, 200, headers=twice)
-    assert (answer.header("X-Seen"), answer.header("P-Asserted-Identity")) == (seen, None)
+    *_, response = kit.answer(invite, 200, headers=twice)
+    assert (response.header("X-Seen"), response.header("P-Asserted-Identity")) == (seen, None)
 
 
 @pytest.mark.parametrize(
-    ("trusted", "privacy", "told"),
+    ("trusted", "privacy", "is_disclosed"),
     [(False, "id", False), (True, "id", True), (False, "none", True)],
 )
-def test_privacy_applies_to_in_dialog_requests(trusted: bool, privacy: str, told: bool) -> None:
+def test_privacy_applies_to_in_dialog_requests(
+    trusted: bool, privacy: str, is_disclosed: bool
+) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     if trusted:
         kit.add_address(1, "192.0.2.2")
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER)
-    *_, answer = kit.answer(invite, 200)
-    names = "".join(f"{name}: {answer.header(name)}\n" for name in ("From", "To", "Call-ID"))
+    *_, response = kit.answer(invite, 200)
+    names = "".join(f"{name}: {response.header(name)}\n" for name in ("From", "To", "Call-ID"))
     (sent,) = kit.receive(
         "INFO sip:bob@192.0.2.2:5060 SIP/2.0\n"
         f"Via: SIP/2.0/UDP {CARRIER};branch=z9hG4bK-within\n"
-        f"Max-Forwards: 70\nRoute: {answer.header('Record-Route')}\n{names}CSeq: 9 INFO\n"
+        f"Max-Forwards: 70\nRoute: {response.header('Record-Route')}\n{names}CSeq: 9 INFO\n"
         f"Privacy: {privacy}\n"
         + "".join(f"{name}: <tel:+4930>\n" for name in IDENTITY_HEADER_NAMES),
         source=CARRIER,
     )
-    assert [sent.header(name) is not None for name in IDENTITY_HEADER_NAMES] == [told] * len(
-        IDENTITY_HEADER_NAMES
-    )
+    assert [sent.header(name) is not None for name in IDENTITY_HEADER_NAMES] == [
+        is_disclosed
+    ] * len(IDENTITY_HEADER_NAMES)
 
 
 @pytest.mark.parametrize(
-    ("privacy", "told"),
+    ("privacy", "is_disclosed"),
     [
         ("", True),
         (";privacy=off", True),
@@ -104,17 +112,19 @@ def test_privacy_applies_to_in_dialog_requests(trusted: bool, privacy: str, told
         (';privacy="name"', False),
     ],
 )
-def test_remote_party_id_is_withheld_by_its_privacy_parameter(privacy: str, told: bool) -> None:
+def test_remote_party_id_is_withheld_by_its_privacy_parameter(
+    privacy: str, is_disclosed: bool
+) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.add_address(1, "198.51.100.50")
     headers = {"Remote-Party-ID": f"<sip:+4930@example.net>{privacy}"}
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=headers)
-    assert (invite.header("Remote-Party-ID") is not None) == told
+    assert (invite.header("Remote-Party-ID") is not None) == is_disclosed
 
 
 @pytest.mark.parametrize(
-    ("privacy", "told"),
+    ("privacy", "is_disclosed"),
     [
         ("none", True),
         ("session", True),
@@ -125,13 +135,13 @@ def test_remote_party_id_is_withheld_by_its_privacy_parameter(privacy: str, told
         ("full", False),
     ],
 )
-def test_which_privacy_values_withhold_identity(privacy: str, told: bool) -> None:
+def test_which_privacy_values_withhold_identity(privacy: str, is_disclosed: bool) -> None:
     kit = PolicyKit(EXAMPLES.parent / "routing.py")
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.add_address(1, "198.51.100.50")
     headers = {"Privacy": privacy, "P-Asserted-Identity": "<tel:+4930>"}
     *_, invite = kit.request("INVITE", "sip:bob@example.com", source=CARRIER, headers=headers)
-    assert (invite.header("P-Asserted-Identity") is not None) == told
+    assert (invite.header("P-Asserted-Identity") is not None) == is_disclosed
 
 
 @pytest.mark.parametrize(
@@ -149,8 +159,8 @@ def test_privacy_added_by_policy_strips_only_identity_headers(tmp_path: Path, li
     """
     kit = with_policy(tmp_path, policy)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    said = {"Subject": "0", **dict.fromkeys(IDENTITY_HEADER_NAMES, "<tel:+4930>")}
-    *_, phone, server = kit.request("INVITE", "sip:bob@example.com", headers=said)
+    headers = {"Subject": "0", **dict.fromkeys(IDENTITY_HEADER_NAMES, "<tel:+4930>")}
+    *_, phone, server = kit.request("INVITE", "sip:bob@example.com", headers=headers)
     seen = [phone.header(name) for name in ("X-New", "Subject", "X-Own", *IDENTITY_HEADER_NAMES)]
     assert seen == ["1", "2", "3", None, None, None]
     assert server.header(IDENTITY_HEADER_NAMES[0]) == "<tel:+4930>", (

@@ -31,20 +31,20 @@ def raise_deeply_nested(*_: Any, calls: int = 30) -> None:
 
 
 def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
-    here = world(tmp_path, *LISTENERS)
-    here.worker.resolve = raise_deeply_nested
+    node = world(tmp_path, *LISTENERS)
+    node.worker.resolve = raise_deeply_nested
     after = request("OPTIONS", uri="sip:example.com")
-    cookie = here.worker.signer.route_cookie(after.call_id, after.from_tag).decode()
+    cookie = node.worker.signer.route_cookie(after.call_id, after.from_tag).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     poison = [
         request(method, uri="sip:bob@pc.example.org", headers=route, to_tag="b").data
         for method in ("ACK", "CANCEL")
     ]
-    here.core.receive_batch([(1, CALLER.sockaddr, 0, each) for each in (*poison, after.data)])
-    answers = [(datagram.message.status, datagram.listener) for datagram in here.collect()]
-    assert answers == [(500, 1), (200, 1)], "an ACK gets no response"
-    assert [here.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
-    level, event, fields = here.log.events[0]
+    node.core.receive_batch([(1, CALLER.sockaddr, 0, each) for each in (*poison, after.data)])
+    responses = [(datagram.message.status, datagram.listener) for datagram in node.collect()]
+    assert responses == [(500, 1), (200, 1)], "an ACK gets no response"
+    assert [node.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
+    level, event, fields = node.log.events[0]
     assert (level, event) == ("error", "internal error")
     assert fields["message"] == b"ACK sip:bob@pc.example.org SIP/2.0"
     assert fields["error"] == repr(ZeroDivisionError("the resolver is broken"))
@@ -57,24 +57,24 @@ def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
 @pytest.mark.parametrize("more", ["", ", <sip:192.0.2.9;lr>"])
 def test_notify_outside_call_is_record_routed(tmp_path, method, did, routes, more):
     """A NOTIFY may create the subscriber's dialog (RFC 6665 §4.3), unless it is part of a call."""
-    here = world(tmp_path)
+    node = world(tmp_path)
     message = request(method)
     names = message.call_id, message.from_tag, did.encode()
-    cookie = here.worker.signer.route_cookie(*names).decode()
+    cookie = node.worker.signer.route_cookie(*names).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr{did and ';did=' + did};k={cookie}>{more}"
-    sent = here.deliver(request(method, headers=route, to_tag="b").data, CALLER)
+    sent = node.deliver(request(method, headers=route, to_tag="b").data, CALLER)
     assert len(sent[-1].message.values(RECORD_ROUTE)) == routes
 
 
 def test_stun_binding_request_is_handled_on_sip_port(tmp_path):
-    here = world(tmp_path, *LISTENERS)
+    node = world(tmp_path, *LISTENERS)
     ask = b"\x00\x01\x00\x00\x21\x12\xa4\x42" + b"transaction!"
-    here.core.receive(ask, CALLER, 1)
-    ((data, to, listener, transaction),) = here.layer.outbox
+    node.core.receive(ask, CALLER, 1)
+    ((data, to, listener, transaction),) = node.layer.outbox
     assert data.startswith(b"\x01\x01")
     assert b"transaction!" in data
     assert (to, listener, transaction) == (CALLER, 1, None)
-    assert here.count("sipherd:stun") == 1
+    assert node.count("sipherd:stun") == 1
 
 
 LISTENERS = ("192.0.2.100:5060", "192.0.2.100:5070")
@@ -83,7 +83,7 @@ PARSE_ERROR_COUNTERS = {"core:bad_msg_hdr", "sipherd:dropped_malformed"}
 
 
 @pytest.mark.parametrize(
-    ("data", "answer", "counted"),
+    ("data", "response", "counted"),
     [
         (b"", b"", {"sipherd:keepalives"}),
         (b"\r\n\r\n", b"", {"sipherd:keepalives"}),
@@ -100,97 +100,108 @@ PARSE_ERROR_COUNTERS = {"core:bad_msg_hdr", "sipherd:dropped_malformed"}
         (
             request("OPTIONS", uri="sip:a@b@example.com").data,
             b"SIP/2.0 400 ",
-            REJECTION_COUNTERS | {"core:rcv_requests", "core:bad_URIs_rcvd", "sipherd:refusals_request"},
+            REJECTION_COUNTERS
+            | {"core:rcv_requests", "core:bad_URIs_rcvd", "sipherd:refusals_request"},
         ),
     ],
 )
-def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, answer, counted):
-    here = world(tmp_path, *LISTENERS)
+def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, response, counted):
+    node = world(tmp_path, *LISTENERS)
     # the sender listens on the port in its Via
-    sent = here.deliver(data, address("192.0.2.1:40001"), 1)
-    told = [(datagram.to, datagram.listener, datagram.data[: len(answer)]) for datagram in sent]
-    assert told == [(CALLER, 1, answer)] * bool(answer)
-    assert {name: n for name in COLUMN_BY_NAME if (n := here.count(name))} == dict.fromkeys(
+    sent = node.deliver(data, address("192.0.2.1:40001"), 1)
+    told = [(datagram.to, datagram.listener, datagram.data[: len(response)]) for datagram in sent]
+    assert told == [(CALLER, 1, response)] * bool(response)
+    assert {name: n for name in COLUMN_BY_NAME if (n := node.count(name))} == dict.fromkeys(
         counted, 1
     )
-    said = [(event, fields["source"], [*fields]) for _, event, fields in here.log.events]
+    logged = [(event, fields["source"], [*fields]) for _, event, fields in node.log.events]
     malformed = ("malformed message", b"192.0.2.1:40001", ["source", "error"])
-    assert said == [malformed] * ("core:bad_msg_hdr" in counted)
+    assert logged == [malformed] * ("core:bad_msg_hdr" in counted)
 
 
 def test_register_with_locked_aor_is_dropped_until_retransmitted(tmp_path):
-    here, phone = world(tmp_path), ScriptedPhone("alice", CALLER)
-    table = here.location
+    node, phone = world(tmp_path), ScriptedPhone("alice", CALLER)
+    table = node.location
     text = phone.register()
     table.lock_stripe(table.hash_key(b"alice@example.com") & table.lock_stripe_mask)
-    assert here.deliver(text, CALLER) == []
+    assert node.deliver(text, CALLER) == []
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(b"alice@example.com")))
-    assert [datagram.message.status for datagram in here.deliver(text, CALLER)] == [200]
-    assert here.count("sipherd:internal_errors") == 0
+    assert [datagram.message.status for datagram in node.deliver(text, CALLER)] == [200]
+    assert node.count("sipherd:internal_errors") == 0
 
 
 def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
     """Contacts that point at each other would otherwise amplify the ACK (RFC 5393 §5.3)."""
-    here = world(tmp_path)
+    node = world(tmp_path)
     for host in ("192.0.2.7", "192.0.2.8"):
-        register_target(here, f"sip:bob@{host}:5060")
-    here.collect()
-    sent = here.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
+        register_target(node, f"sip:bob@{host}:5060")
+    node.collect()
+    sent = node.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
     assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
-    ours = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
-    wandering = request("ACK", uri="sip:bob@example.com", vias=("192.0.2.1;branch=z9hG4bKb", *ours))
-    assert here.deliver(wandering.data, CALLER) == []
+    our_vias = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
+    wandering = request(
+        "ACK", uri="sip:bob@example.com", vias=("192.0.2.1;branch=z9hG4bKb", *our_vias)
+    )
+    assert node.deliver(wandering.data, CALLER) == []
 
 
-@pytest.mark.parametrize(("host", "heard"), [("203.0.113.9", "CANCEL"), ("203.0.113.8", "481")])
-def test_stateless_cancel_is_forwarded_only_from_registered_address(tmp_path, host, heard):
-    here, at = world(tmp_path), address("203.0.113.9:40001")
-    here.deliver(ScriptedPhone("alice", at).register(contact="<sip:alice@10.0.0.7:5060>"), at)
+@pytest.mark.parametrize(("host", "expected"), [("203.0.113.9", "CANCEL"), ("203.0.113.8", "481")])
+def test_stateless_cancel_is_forwarded_only_from_registered_address(tmp_path, host, expected):
+    node, at = world(tmp_path), address("203.0.113.9:40001")
+    node.deliver(ScriptedPhone("alice", at).register(contact="<sip:alice@10.0.0.7:5060>"), at)
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
-    (sent,) = here.deliver(cancel, address(f"{host}:40002"))
-    assert sent.line.startswith(heard)
+    (sent,) = node.deliver(cancel, address(f"{host}:40002"))
+    assert sent.line.startswith(expected)
 
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
 def test_stateless_ack_and_cancel_are_anonymised_if_policy_changes_from(tmp_path, method):
-    here = world(tmp_path)
-    register_target(here, "sip:bob@192.0.2.2:5060")
-    here.core.policy_rewrites_caller_id = True
-    (sent,) = here.deliver(request(method, uri="sip:bob@example.com").data, CALLER)
+    node = world(tmp_path)
+    register_target(node, "sip:bob@192.0.2.2:5060")
+    node.core.policy_rewrites_caller_id = True
+    (sent,) = node.deliver(request(method, uri="sip:bob@example.com").data, CALLER)
     assert sent.header("From") == '"Anonymous" <sip:anonymous@anonymous.invalid>;tag=a'
 
 
 def test_cancel_with_malformed_header_gets_400(tmp_path):
-    here = world(tmp_path)
-    register_target(here, "sip:bob@192.0.2.2:5060")
+    node = world(tmp_path)
+    register_target(node, "sip:bob@192.0.2.2:5060")
     cancel = request("CANCEL", uri="sip:bob@example.com", headers="Max-Breadth: many")
-    assert [datagram.message.status for datagram in here.deliver(cancel.data, CALLER)] == [400]
+    assert [datagram.message.status for datagram in node.deliver(cancel.data, CALLER)] == [400]
 
 
 def test_response_after_crash_returns_over_connection_of_request(tmp_path):
-    here = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
+    node = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
     caller = address_with_transport(CALLER, TCP, 7)
-    *_, invite = here.deliver(request().data, caller, FIRST_STREAM_LISTENER_ID)
-    here.start_worker()
-    (answer,) = here.deliver(build_response(invite.message, 200, b"OK", b"b"), invite.to)
-    assert (answer.to, answer.listener, answer.line) == (caller, FIRST_STREAM_LISTENER_ID, "200 OK")
+    *_, invite = node.deliver(request().data, caller, FIRST_STREAM_LISTENER_ID)
+    node.start_worker()
+    (response,) = node.deliver(build_response(invite.message, 200, b"OK", b"b"), invite.to)
+    assert (response.to, response.listener, response.line) == (
+        caller,
+        FIRST_STREAM_LISTENER_ID,
+        "200 OK",
+    )
 
 
 def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
-    here = world(tmp_path)
-    register_target(here, "sip:bob@192.0.2.2:5060")
-    here.deliver(request("INVITE", uri="sip:bob@example.com").data, CALLER)
-    invite = here.worker.transaction_layer.client_transactions.list_by_method("INVITE")[0].datagram
+    node = world(tmp_path)
+    register_target(node, "sip:bob@192.0.2.2:5060")
+    node.deliver(request("INVITE", uri="sip:bob@example.com").data, CALLER)
+    invite = node.worker.transaction_layer.client_transactions.list_by_method("INVITE")[0].datagram
     vias = [line for line in invite.split(b"\r\n") if line.startswith(b"Via")]
     head = [b"SIP/2.0 180 Ringing", *vias, b"From: <sip:alice@example.com>;tag=a"]
     head += [b"To: <sip:bob@example.com>;tag=b", b"Call-ID: c1", b"CSeq: 1 INVITE", b"", b""]
     options = request("OPTIONS", uri="sip:example.com").data
     broken = options.replace(b"CSeq: 1", b"CSeq: one")
-    came = [(CALLER, options), (CALLER, broken), (address("192.0.2.2:5060"), b"\r\n".join(head))]
-    came += [(CALLER, options)] * 40  # more than are parsed at once
-    here.core.receive_batch([(0, source.sockaddr, 0, data) for source, data in came])
-    answers = [b"180", b"200", b"400", *[b"200"] * 40]
-    assert [datagram.data[8:11] for datagram in here.collect()] == answers
+    datagrams = [
+        (CALLER, options),
+        (CALLER, broken),
+        (address("192.0.2.2:5060"), b"\r\n".join(head)),
+    ]
+    datagrams += [(CALLER, options)] * 40  # more than are parsed at once
+    node.core.receive_batch([(0, source.sockaddr, 0, data) for source, data in datagrams])
+    responses = [b"180", b"200", b"400", *[b"200"] * 40]
+    assert [datagram.data[8:11] for datagram in node.collect()] == responses
 
 
 def test_counters_of_a_complete_call(tmp_path):
@@ -199,12 +210,12 @@ def test_counters_of_a_complete_call(tmp_path):
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     kit.request("INVITE", "sip:nobody@example.com")
     invite = request(uri="sip:bob@example.com", headers="Contact: <sip:alice@192.0.2.1>").data
-    _, called = kit.receive(invite)
+    _, forwarded = kit.receive(invite)
     kit.receive(invite)
-    kit.answer(called, 180)
-    (answer,) = kit.answer(called, 200)
-    kit.follow_up(answer, "ACK")
-    (bye,) = kit.follow_up(answer, "BYE")
+    kit.answer(forwarded, 180)
+    (response,) = kit.answer(forwarded, 200)
+    kit.follow_up(response, "ACK")
+    (bye,) = kit.follow_up(response, "BYE")
     kit.answer(bye, 200)
     assert {name: n for name in COLUMN_BY_NAME if (n := kit.world.count(name))} == {
         "core:rcv_requests": 6,
@@ -227,8 +238,8 @@ def test_counters_of_a_complete_call(tmp_path):
 
 @pytest.mark.parametrize("status", [200, 404])
 def test_only_200_to_options_includes_allow(tmp_path, status):
-    (answer,) = with_policy(tmp_path, f"request.reply({status})").request("OPTIONS", "sip:a.test")
-    assert (answer.header("Allow") is not None) == (status == 200)
+    (response,) = with_policy(tmp_path, f"request.reply({status})").request("OPTIONS", "sip:a.test")
+    assert (response.header("Allow") is not None) == (status == 200)
 
 
 def test_wall_clock_seconds_are_rounded_down(tmp_path):
@@ -238,8 +249,8 @@ def test_wall_clock_seconds_are_rounded_down(tmp_path):
 
 
 def test_internal_message_reaches_its_handler_intact(tmp_path):
-    here, heard = world(tmp_path), []
-    here.worker.internal_message_handlers[7] = heard.append
-    came = b"\7" + b"x" * 60_000, b"\x08of a later version", b""
-    here.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, each) for each in came])
-    assert (heard, here.log.events) == ([came[0][1:]], [])
+    node, received = world(tmp_path), []
+    node.worker.internal_message_handlers[7] = received.append
+    datagrams = b"\7" + b"x" * 60_000, b"\x08of a later version", b""
+    node.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, each) for each in datagrams])
+    assert (received, node.log.events) == ([datagrams[0][1:]], [])

@@ -56,12 +56,12 @@ HEADERS = {
 }
 
 
-def random_policy(draw: random.Random) -> str:
+def random_policy(rng: random.Random) -> str:
     """Generate a random body for `on_request`."""
     lines = ["if request.method == 'REGISTER': return request.save()", "outcome = None"]
-    for _ in range(draw.randint(1, 6)):
-        step, targets, limit = map(draw.choice, (STEPS, TARGETS, LIMITS))
-        seconds, status = draw.choice((0.1, 1, 4, 40)), draw.choice((180, 200, 302, 486))
+    for _ in range(rng.randint(1, 6)):
+        step, targets, limit = map(rng.choice, (STEPS, TARGETS, LIMITS))
+        seconds, status = rng.choice((0.1, 1, 4, 40)), rng.choice((180, 200, 302, 486))
         lines.append(step.format(targets=targets, limit=limit, seconds=seconds, status=status))
     return "\n".join(lines)
 
@@ -70,26 +70,26 @@ class RandomScenario(Phones):
     """One request to bob, who has desk phones and possibly a mobile that needs push."""
 
     def __init__(self, directory: Path, seed: int) -> None:
-        self.rng = draw = random.Random(seed)
-        self.policy, more = random_policy(draw), draw.choice(("", ON_REPLY))
-        sets = {"trunk": {"members": MEMBERS, "ringing_within": draw.choice((0, 2))}}
+        self.rng = rng = random.Random(seed)
+        self.policy, more = random_policy(rng), rng.choice(("", ON_REPLY))
+        sets = {"trunk": {"members": MEMBERS, "ringing_within": rng.choice((0, 2))}}
         self.kit = with_policy(
             directory, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"]
         )
         self.world = world = self.kit.world
-        world.delays_dns = draw.random() < 0.5
-        world.unreachable = {address(f"192.0.2.{draw.randrange(2, 20)}:5060")}
+        world.delays_dns = rng.random() < 0.5
+        world.unreachable = {address(f"192.0.2.{rng.randrange(2, 20)}:5060")}
         self.due: list[tuple[float, float, Callable[[], list[Sent] | None]]] = []
         self.sent: list[Sent] = []
         self.requests: dict[bytes, Sent] = {}  # keyed by branch, like the next two
         self.ringing: set[bytes] = set()  # neither cancelled nor answered yet
         self.ended: set[bytes] = set()
         self.connect_phones(directory)
-        self.method = draw.choice(("INVITE", "INVITE", "MESSAGE"))
+        self.method = rng.choice(("INVITE", "INVITE", "MESSAGE"))
         self.request = request(self.method, "sip:bob@example.com", "Contact: <sip:a@192.0.2.1>")
         self.schedule(self.call, 0)
         self.schedule(self.call)
-        if self.method == "INVITE" and draw.random() < 0.4:
+        if self.method == "INVITE" and rng.random() < 0.4:
             self.schedule(partial(world.deliver, build_cancel(self.request), CALLER))
 
     def connect_phones(self, directory: Path) -> None:
@@ -107,32 +107,32 @@ class RandomScenario(Phones):
             self.schedule(self.sleep, self.rng.choice((0, 20)))
             self.schedule(self.register)
 
-    def schedule(self, act: Callable[[], list[Sent] | None], most: float = 20) -> None:
-        """Schedule `act` within `most` seconds, usually much sooner."""
-        at = self.world.now + most * self.rng.random() ** 3
-        heapq.heappush(self.due, (at, self.rng.random(), act))
+    def schedule(self, action: Callable[[], list[Sent] | None], max_delay_s: float = 20) -> None:
+        """Schedule `action` within `max_delay_s` seconds, usually much sooner."""
+        at = self.world.now + max_delay_s * self.rng.random() ** 3
+        heapq.heappush(self.due, (at, self.rng.random(), action))
 
     def call(self) -> list[Sent]:
         """Send or retransmit the caller's request, unless it already has a final response."""
         return [] if self.final_statuses() else self.kit.receive(self.request.data)
 
-    def respond(self, asked: Sent, status: int, again: bool = False) -> list[Sent]:
+    def respond(self, request: Sent, status: int, again: bool = False) -> list[Sent]:
         """Send a response from a phone, possibly twice, while its client transaction exists.
 
         A later response would be forwarded statelessly, as after a worker crash.
         """
-        branch = asked.message.branch
-        client = self.world.layer.find_client_transaction(branch, asked.message.method)
+        branch = request.message.branch
+        client = self.world.layer.find_client_transaction(branch, request.message.method)
         if not status or client is None or (branch in self.ended and not again):
             return []
         if status >= 200:
             self.ended.add(branch)
             self.ringing.discard(branch)
-        elif asked.message.method == "INVITE" and not again and asked.to.host != b"203.0.113.9":
+        elif request.message.method == "INVITE" and not again and request.to.host != b"203.0.113.9":
             self.ringing.add(branch)  # a CANCEL cannot reach the disconnected mobile
         if self.rng.random() < 0.2:
-            self.schedule(partial(self.respond, asked, status, again=True))
-        return self.kit.answer(asked, status, headers=HEADERS.get(status))
+            self.schedule(partial(self.respond, request, status, again=True))
+        return self.kit.answer(request, status, headers=HEADERS.get(status))
 
     def schedule_responses(self, sent: list[Sent]) -> None:
         """Schedule random responses to the new requests in `sent`."""
@@ -143,20 +143,26 @@ class RandomScenario(Phones):
             if sent_message is not None and datagram.data.startswith(b"CANCEL"):
                 self.ringing.discard(message.branch)
                 self.schedule(partial(self.kit.answer, datagram, choice((200, 200, 481))), 1)
-                self.schedule(partial(self.respond, sent_message, choice((487, 487, 487, 200, 0))), 2)
+                self.schedule(
+                    partial(self.respond, sent_message, choice((487, 487, 487, 200, 0))), 2
+                )
             elif sent_message is None and datagram.data.startswith(
                 (b"INVITE", b"MESSAGE", b"OPTIONS")
             ):
                 self.requests[message.branch] = datagram
-                self.schedule(partial(self.respond, datagram, choice((0, 0, 100, 180, 180, 183))), 5)
+                self.schedule(
+                    partial(self.respond, datagram, choice((0, 0, 100, 180, 180, 183))), 5
+                )
                 self.schedule(partial(self.respond, datagram, choice(FINALS)), choice((1, 10, 50)))
         if self.world.dns_queries:
             self.schedule(self.world.complete_dns_queries, 3)
 
     def final_statuses(self) -> list[int]:
         """Return the final statuses that the caller has received, without retransmissions."""
-        got = {one.data: one.message for one in self.sent if one.to == CALLER}.values()
-        return [one.status for one in got if one.status >= 200 and one.cseq_method == self.method]
+        responses = {one.data: one.message for one in self.sent if one.to == CALLER}.values()
+        return [
+            one.status for one in responses if one.status >= 200 and one.cseq_method == self.method
+        ]
 
     def run(self) -> None:
         """Run until no events remain, then check the invariants."""

@@ -39,8 +39,8 @@ CARRIERS = {
 def records(kit: PolicyKit) -> list[CallDetailRecord]:
     """Return the CDRs of all calls, ordered by start time."""
     table = kit.world.worker.dialog_tracker.store.table
-    found = [build_cdr(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
-    return sorted(found, key=lambda one: float(str(one["start"])))
+    cdrs = [build_cdr(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
+    return sorted(cdrs, key=lambda one: float(str(one["start"])))
 
 
 def rejection_fields(kit: PolicyKit) -> tuple[Any, ...]:
@@ -53,8 +53,12 @@ def rejection_fields(kit: PolicyKit) -> tuple[Any, ...]:
 def rejection_counts(kit: PolicyKit) -> dict[str, int]:
     """Return the rejection counters that are not 0."""
     counters = kit.world.worker.counters
-    found = {name: counters.get(column) for name, column in COLUMN_BY_NAME.items()}
-    return {name.removeprefix(REJECTION_COUNTER_PREFIX): n for name, n in found.items() if n and REJECTION_COUNTER_PREFIX in name}
+    counts = {name: counters.get(column) for name, column in COLUMN_BY_NAME.items()}
+    return {
+        name.removeprefix(REJECTION_COUNTER_PREFIX): n
+        for name, n in counts.items()
+        if n and REJECTION_COUNTER_PREFIX in name
+    }
 
 
 def kit_with_policy(tmp_path: Path, body: str, **options: Any) -> PolicyKit:
@@ -133,7 +137,7 @@ def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("check", "who"),
+    ("check", "cause"),
     [
         ('request.join_profile("caller", "alice", limit=0)', "limit caller"),
         ('request.pipe("dear", limit=0)', "pipe dear"),
@@ -141,7 +145,7 @@ def test_rejection_causes_phone_no_phone_and_no_answer(tmp_path):
         ("request.lookup()", "policy"),  # an empty lookup does not explain a 486
     ],
 )
-def test_failed_limit_check_is_recorded_as_rejection_cause(check, who, tmp_path):
+def test_failed_limit_check_is_recorded_as_rejection_cause(check, cause, tmp_path):
     kit = kit_with_policy(
         tmp_path,
         f"""
@@ -151,16 +155,16 @@ def test_failed_limit_check_is_recorded_as_rejection_cause(check, who, tmp_path)
         """,
     )
     kit.request("INVITE", BOB)
-    assert rejection_fields(kit) == (486, who, "Too many calls", "proxy", "")
+    assert rejection_fields(kit) == (486, cause, "Too many calls", "proxy", "")
 
 
 def test_empty_lookup_is_cause_only_of_not_found_statuses(tmp_path):
     body = "request.create_dialog()\nrequest.lookup()\nrequest.reply(int(request.uri.user))"
-    kit, who = kit_with_policy(tmp_path, body), {}
+    kit, causes = kit_with_policy(tmp_path, body), {}
     for status in (403, 404, 410, 480, 486, 600, 604):
         kit.request("INVITE", f"sip:{status}@example.com")
-        who.setdefault(rejection_fields(kit)[1], []).append(status)
-    assert who == {"no phone": [404, 410, 480, 604], "policy": [403, 486, 600]}
+        causes.setdefault(rejection_fields(kit)[1], []).append(status)
+    assert causes == {"no phone": [404, 410, 480, 604], "policy": [403, 486, 600]}
 
 
 def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
@@ -181,7 +185,10 @@ def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
         )
     fill_pending_slots(kit.world.worker.pending_operations)
     kit.request("INVITE", BOB)
-    assert (rejection_fields(kit)[:2], rejection_counts(kit)) == ((503, "overload"), {"overload": 1})
+    assert (rejection_fields(kit)[:2], rejection_counts(kit)) == (
+        (503, "overload"),
+        {"overload": 1},
+    )
 
 
 def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
@@ -196,9 +203,9 @@ def test_last_target_tried_is_recorded_as_rejecting(tmp_path):
     )
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     last = kit.answer(kit.request("INVITE", BOB)[-1], 404)[-1]
-    answer = kit.answer(last, 486)[-1]
-    said = (480, "server 192.0.2.20:5060", "486 486")
-    assert (answer.line, rejection_fields(kit)[:3]) == ("480 486 486", said)
+    response = kit.answer(last, 486)[-1]
+    expected = (480, "server 192.0.2.20:5060", "486 486")
+    assert (response.line, rejection_fields(kit)[:3]) == ("480 486 486", expected)
 
 
 def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
@@ -211,7 +218,9 @@ def test_cancel_between_two_relays_ends_call_immediately(tmp_path):
 
 
 def test_cdr_of_dropped_call_keeps_dialled_number(tmp_path):
-    kit = kit_with_policy(tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()")
+    kit = kit_with_policy(
+        tmp_path, "request.create_dialog()\nawait request.relay()\nrequest.drop()"
+    )
     kit.answer(kit.request("INVITE", "sip:49@192.0.2.2")[-1], 486)
     assert records(kit)[-1]["number"] == "49"
 
@@ -227,8 +236,8 @@ def test_in_dialog_rejection_is_not_counted_as_call_rejection(tmp_path):
             request.relay()
         """,
     )
-    answer = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)[-1]
-    assert kit.follow_up(answer, "INFO")[-1].message.status == 403
+    response = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)[-1]
+    assert kit.follow_up(response, "INFO")[-1].message.status == 403
     assert (kit.log, rejection_counts(kit)) == ([], {})
 
 
@@ -243,8 +252,8 @@ def test_gateway_with_best_response_is_listed_last():
 def test_rejected_reinvite_is_not_a_failed_call():
     kit = PolicyKit(DEFAULT_POLICY)
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
-    answer = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
-    assert kit.answer(kit.follow_up(answer, "INVITE")[-1], 488)[-1].message.status == 488
+    response = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
+    assert kit.answer(kit.follow_up(response, "INVITE")[-1], 488)[-1].message.status == 488
     assert [
         history_event for history_event in kit.world.worker.log.history_events if history_event.code
     ] == []
@@ -255,10 +264,16 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
     kit.advance(0.25)
     for method in ("INVITE", "REGISTER", "MESSAGE"):
         kit.request(method, "sip:desk@example.com", to=BOB)
-    alice, bob, place = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060"
-    who = {EventKind.CALL: (alice, bob, place, b"kit-1"), EventKind.REFUSED: (bob, b"", place, b"")}
+    alice, bob, source = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060"
+    parties_by_kind = {
+        EventKind.CALL: (alice, bob, source, b"kit-1"),
+        EventKind.REFUSED: (bob, b"", source, b""),
+    }
     said, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
-    expected = [HistoryEvent(kind, wall_ms, *names, *said, code=403) for kind, names in who.items()]
+    expected = [
+        HistoryEvent(kind, wall_ms, *names, *said, code=403)
+        for kind, names in parties_by_kind.items()
+    ]
     assert kit.world.worker.log.history_events == expected
     kit = with_policy(tmp_path, "request.save()")  # also a REGISTER that cannot be saved
     kit.request("REGISTER", BOB, headers={"Require": "telepathy"})
@@ -269,7 +284,7 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("policy", "said"),
+    ("policy", "expected"),
     [
         ("request.reply(302)", (b"policy", b"", 302)),
         ("request.pipe('none', 0); request.reply(407)", (b"pipe none", b"", 407)),
@@ -279,29 +294,31 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
         ("request.relay(); request.reply(403)", (b"no answer", b"bob", 403)),
     ],
 )
-def test_history_has_rejection_cause_number_and_status(tmp_path, policy, said):
+def test_history_has_rejection_cause_number_and_status(tmp_path, policy, expected):
     kit = with_policy(tmp_path, policy)
     kit.request("INVITE", "sip:bob@192.0.2.2")
     assert [
         (history_event.rejected_by, history_event.number, history_event.code)
         for history_event in kit.world.worker.log.history_events
-    ] == [said]
+    ] == [expected]
 
 
 @pytest.mark.parametrize(
-    ("shown", "who"),
+    ("from_address", "account"),
     [("desk@example.com", b"desk@example.com"), ("x@anonymous.invalid", b"alice@example.com")],
 )
-def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, shown, who):
+def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, from_address, account):
     policy = (
         "if await request.authorize('example.com', own=False): await request.relay_to('carriers')"
     )
     kit = with_policy(tmp_path, policy, users={"alice": "pw"}, gateways=CARRIERS)
     kit.world.worker.features[CallTracker] = kit.world.worker.dialog_tracker = None
-    sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{shown}>;tag=a"})
+    sent = kit.request(
+        "INVITE", BOB, password="pw", headers={"From": f"<sip:{from_address}>;tag=a"}
+    )
     kit.answer(kit.answer(sent[-1], 503)[-1], 404)
     assert [(one.user, one.gateways) for one in kit.world.worker.log.history_events] == [
-        (who, b"north south")
+        (account, b"north south")
     ]
 
 
@@ -342,23 +359,23 @@ def test_full_dialog_table_is_counted_as_overload(tmp_path):
 
 
 def test_policy_gets_503_outcome_when_dialog_table_is_full(tmp_path):
-    heard = []
+    statuses = []
 
     async def policy(request: Request) -> None:
         request.record_route()
-        heard.append((await request.relay()).status)
+        statuses.append((await request.relay()).status)
 
     settings = DialogSettings(enabled=True, capacity=16, when_full="refuse")
     world, alice = World(tmp_path, policy, dialogs=settings), ScriptedPhone("alice", ALICE)
     for _ in range(17):
         sent = world.deliver(alice.request("INVITE", "sip:bob@192.0.2.2"), ALICE)
-    assert (heard, sent[-1].message.status, sent[-1].header("Retry-After")) == ([503], 503, "5")
+    assert (statuses, sent[-1].message.status, sent[-1].header("Retry-After")) == ([503], 503, "5")
 
 
 def test_481_has_no_retry_after(tmp_path):
     kit = with_policy(tmp_path, "await request.relay_to('carriers')", gateways=CARRIERS)
-    (answer,) = kit.request("BYE", BOB, headers={"To": f"<{BOB}>;tag=b"})
-    assert (answer.message.status, answer.header("Retry-After")) == (481, None)
+    (response,) = kit.request("BYE", BOB, headers={"To": f"<{BOB}>;tag=b"})
+    assert (response.message.status, response.header("Retry-After")) == (481, None)
 
 
 def test_unroutable_request_with_privacy_is_not_a_policy_error(tmp_path):
@@ -366,8 +383,8 @@ def test_unroutable_request_with_privacy_is_not_a_policy_error(tmp_path):
         with_policy(tmp_path, "request.relay()"),
         {"To": f"<{BOB}>;tag=b", "Privacy": "id"},
     )
-    (answer,) = kit.request("BYE", "sip:bob@192.0.2.2;transport=sctp", headers=headers)
-    assert (answer.message.status, kit.count("sipherd:policy_errors")) == (500, 0)
+    (response,) = kit.request("BYE", "sip:bob@192.0.2.2;transport=sctp", headers=headers)
+    assert (response.message.status, kit.count("sipherd:policy_errors")) == (500, 0)
 
 
 def test_483_is_attributed_to_the_request(tmp_path):

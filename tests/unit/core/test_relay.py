@@ -38,21 +38,23 @@ def test_forwarded_request_differs_only_where_required(tmp_path):
     assert rest == expected
 
 
-@pytest.mark.parametrize("given", [b"", b"<sip:pbx@198.51.100.1>"])
+@pytest.mark.parametrize("policy_contact", [b"", b"<sip:pbx@198.51.100.1>"])
 @pytest.mark.parametrize(
-    ("methods", "there"),
+    ("methods", "contact"),
     [
         ("INVITE UPDATE NOTIFY REFER SUBSCRIBE", b"<sip:a@192.0.2.1:5060>"),
         ("BYE INFO PRACK MESSAGE", b"<sip:a@10.0.0.1>"),  # not target refresh requests
     ],
 )
-def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, there, given):
+def test_nated_contact_is_fixed_unless_policy_sets_another(
+    tmp_path, methods, contact, policy_contact
+):
     for method in methods.split():
         message = request(method, headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
         relay = relay_of(world(tmp_path), message)
-        relay.header_changes().replace(b"Contact" if given else b"X-New", given)
+        relay.header_changes().replace(b"Contact" if policy_contact else b"X-New", policy_contact)
         relay.fix_contact_after_nat_change()
-        assert relay.header_changes().final_values(b"Contact") == [given or there]
+        assert relay.header_changes().final_values(b"Contact") == [policy_contact or contact]
 
 
 @pytest.mark.parametrize(
@@ -65,10 +67,10 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, th
 def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
     relay.from_caller, reach = from_caller, relay.source.uri_target
-    for side, is_told in ((own, False), (other, True)):
+    for side, is_rewritten in ((own, False), (other, True)):
         relay.flow_tokens = flow_token(relay.worker.signer, side, b"c1", b"sip:a@10.0.0.1", reach)
         relay.fix_contact_after_nat_change()
-        assert (relay.pending_header_changes is not None) == is_told
+        assert (relay.pending_header_changes is not None) == is_rewritten
 
 
 def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
@@ -84,24 +86,24 @@ def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
 
 def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
     relay = relay_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
-    known = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
-    ways = [
-        relay.select_listener(target_for(TARGET.uri, b"", each), relay.source) for each in known
+    sockets = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
+    listeners = [
+        relay.select_listener(target_for(TARGET.uri, b"", each), relay.source) for each in sockets
     ]
-    assert ways == [0, 1, 1]
+    assert listeners == [0, 1, 1]
     relay.outgoing_listener = 0
-    assert relay.select_listener(target_for(TARGET.uri, b"", known[1]), relay.source) == 0, (
+    assert relay.select_listener(target_for(TARGET.uri, b"", sockets[1]), relay.source) == 0, (
         "the call's outgoing listener takes precedence"
     )
 
 
 def test_address_literal_cache_is_limited(tmp_path):
     relay = relay_of(world(tmp_path), request())
-    known = relay.worker.address_cache
-    known.update(dict.fromkeys(range(65_535)))
+    cache = relay.worker.address_cache
+    cache.update(dict.fromkeys(range(65_535)))
     for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * MAX_CACHED_TEXT_BYTES, 1)):
         assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
-        assert len(known) == size
+        assert len(cache) == size
 
 
 def test_numbers_at_one_host_share_a_cached_address(tmp_path):
@@ -126,16 +128,18 @@ def test_double_record_route_when_listeners_differ(tmp_path):
     one = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
     assert len(one) == 1
     assert one[0].startswith(b"<sip:192.0.2.100:5060;lr;k=")
-    out, back = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 1, 0)).values(RECORD_ROUTE)
-    assert out.startswith(b"<sip:[2001:db8::100]:5060;lr;r2=on;k=")
-    assert back.startswith(b"<sip:192.0.2.100:5060;lr;r2=on;k=")
+    outgoing, incoming = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 1, 0)).values(
+        RECORD_ROUTE
+    )
+    assert outgoing.startswith(b"<sip:[2001:db8::100]:5060;lr;r2=on;k=")
+    assert incoming.startswith(b"<sip:192.0.2.100:5060;lr;r2=on;k=")
 
 
 def test_path_precedes_remaining_route_entries(tmp_path):
-    here = world(tmp_path)
+    node = world(tmp_path)
     path = "<sip:192.0.2.50;lr>, <sip:10.0.0.9;lr>"
-    target = register_target(here, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
-    relay = relay_of(here, request(headers="Route: <sip:192.0.2.60;lr>"))
+    target = register_target(node, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
+    relay = relay_of(node, request(headers="Route: <sip:192.0.2.60;lr>"))
     sent = parse(relay.build_branch_request(target, b"z9hG4bKx", 0, 0))
     assert sent.values(ROUTE) == [
         b"<sip:192.0.2.50;lr>",
@@ -146,13 +150,13 @@ def test_path_precedes_remaining_route_entries(tmp_path):
 
 
 def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
-    here, uri, nat = world(tmp_path), "sip:bob@10.0.0.2:5062", "203.0.113.5:40001"
-    plain, routed = (relay_of(here, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>"))
+    node, uri, nat = world(tmp_path), "sip:bob@10.0.0.2:5062", "203.0.113.5:40001"
+    plain, routed = (relay_of(node, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>"))
     behind_nat, behind_proxy = (
         register_target(world(tmp_path), uri, nat, path) for path in ("", "<sip:192.0.2.50;lr>")
     )
     direct, sent = target_for(uri.encode()), target_for(uri.encode(), b"sip:192.0.2.70")
-    ways = [
+    cases = [
         (plain, direct, "10.0.0.2:5062"),
         (plain, behind_nat, nat),
         (plain, sent, "192.0.2.70:5060"),
@@ -160,8 +164,8 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
         (routed, behind_proxy, "192.0.2.50:5060"),
         (routed, behind_nat, "192.0.2.60:5060"),
     ]
-    for relay, target, place in ways * 2:  # twice, to check that cached hops are not mixed up
-        assert relay.resolve_target(target, None).hostport == place.encode()
+    for relay, target, expected in cases * 2:  # twice, to check that cached hops are not mixed up
+        assert relay.resolve_target(target, None).hostport == expected.encode()
 
 
 @pytest.mark.parametrize(
@@ -176,16 +180,16 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
     ],
 )
 def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, transport):
-    here = world(tmp_path)
-    ours = [address_with_transport(here.listeners[0], each) for each in (TCP, TLS, WS)]
-    here.worker.identity = ServerIdentity(here.listeners, here.domains, tuple(ours))
-    relay = relay_of(here, request("BYE", to_tag="b"))
+    node = world(tmp_path)
+    listeners = [address_with_transport(node.listeners[0], each) for each in (TCP, TLS, WS)]
+    node.worker.identity = ServerIdentity(node.listeners, node.domains, tuple(listeners))
+    relay = relay_of(node, request("BYE", to_tag="b"))
     target = target_for(uri)
-    relay.cache_target_address(target, here.listeners[0])
+    relay.cache_target_address(target, node.listeners[0])
     relay.outgoing_listener = listener
     assert relay.next_hop(target).transport == transport
     assert (relay.get_cached_target_address(target) is None) == (listener > 0)
-    relay.cache_target_address(target, here.listeners[0])
+    relay.cache_target_address(target, node.listeners[0])
     relay.outgoing_listener = FIRST_STREAM_LISTENER_ID
     assert (relay.get_cached_target_address(target) is None) == (
         listener != FIRST_STREAM_LISTENER_ID
@@ -193,7 +197,7 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
 
 
 @pytest.mark.parametrize(
-    ("method", "headers", "given_breadth", "stands"),
+    ("method", "headers", "given_breadth", "expected"),
     [
         ("INVITE", "", 60, [b"60"]),
         ("INVITE", "", 20, [b"20"]),
@@ -205,11 +209,11 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
         ("CANCEL", "Max-Breadth: 9", 0, [b"9"]),
     ],
 )
-def test_max_breadth(tmp_path, method, headers, given_breadth, stands):
+def test_max_breadth(tmp_path, method, headers, given_breadth, expected):
     relay = relay_of(world(tmp_path), request(method, headers=f"X: 1|{headers}"))
     relay.header_changes().remove(b"X")
     sent = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, given_breadth))
-    assert (sent.values(MAX_BREADTH), sent.named(b"X")) == (stands, [])
+    assert (sent.values(MAX_BREADTH), sent.named(b"X")) == (expected, [])
 
 
 @pytest.mark.parametrize(
@@ -239,9 +243,9 @@ def test_each_address_and_path_has_its_own_branch(tmp_path):
 
 
 def test_branch_depends_on_request_as_received(tmp_path):
-    here = world(tmp_path)
+    node = world(tmp_path)
     routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
-    first, redirected, routed = (relay_of(here, request(headers=route)) for route in routes)
+    first, redirected, routed = (relay_of(node, request(headers=route)) for route in routes)
     redirected.set_request_uri(b"sip:carol@example.com")
     assert (
         first.make_via_branch(TARGET, 0)
@@ -253,14 +257,14 @@ def test_branch_depends_on_request_as_received(tmp_path):
 def test_anonymised_from_gets_no_tag_if_original_had_none(tmp_path):
     relay = relay_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
     relay.anonymize_from()
-    shown = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
-    assert shown == [b'"Anonymous" <sip:anonymous@anonymous.invalid>']
+    forwarded = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
+    assert forwarded == [b'"Anonymous" <sip:anonymous@anonymous.invalid>']
 
 
 def test_ack_and_cancel_get_the_branch_of_their_invite(tmp_path):
-    here = world(tmp_path)
+    node = world(tmp_path)
     branches = {
-        relay_of(here, request(method, to_tag=tag)).make_via_branch(TARGET, 0)
+        relay_of(node, request(method, to_tag=tag)).make_via_branch(TARGET, 0)
         for method, tag in (("INVITE", ""), ("CANCEL", ""), ("ACK", "b"))
     }
     assert len(branches) == 1
@@ -279,9 +283,9 @@ route = st.sampled_from(
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=60)
 @given(lines=st.lists(st.lists(route, min_size=1, max_size=3), min_size=1, max_size=3))
 def test_any_route_set_is_forwarded_intact(tmp_path, lines):
-    here = world(tmp_path)
+    node = world(tmp_path)
     headers = "|".join("Route: " + ", ".join(line) for line in lines)
-    relay = relay_of(here, request(headers=headers))
+    relay = relay_of(node, request(headers=headers))
     sent = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0))
     values = [value.encode() for line in lines for value in line]
     if b";lr" in values[0]:
@@ -293,18 +297,18 @@ def test_any_route_set_is_forwarded_intact(tmp_path, lines):
     assert len(sent.values(VIA)) == 2
 
 
-@pytest.mark.parametrize(("came", "goes"), [("1", 0), ("2", 1), ("", 70)])
-def test_max_forwards_is_decremented(tmp_path, came, goes):
-    relay = relay_of(world(tmp_path), request(max_forwards=came))
-    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == goes
+@pytest.mark.parametrize(("received", "forwarded"), [("1", 0), ("2", 1), ("", 70)])
+def test_max_forwards_is_decremented(tmp_path, received, forwarded):
+    relay = relay_of(world(tmp_path), request(max_forwards=received))
+    assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == forwarded
 
 
 def test_host_name_is_resolved_with_its_port(tmp_path):
     """With an explicit port, SRV records are not used (RFC 3263 §4.2)."""
-    here, asked = world(tmp_path), []
-    here.worker.resolve = lambda *arguments: asked.append(arguments[:2])
+    node, queries = world(tmp_path), []
+    node.worker.resolve = lambda *arguments: queries.append(arguments[:2])
     register_target(
-        here, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
+        node, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
     )
-    here.deliver(request(uri="sip:bob@example.com").data, address("192.0.2.1:5060"))
-    assert asked == [(b"edge.example.org", 5080)]
+    node.deliver(request(uri="sip:bob@example.com").data, address("192.0.2.1:5060"))
+    assert queries == [(b"edge.example.org", 5080)]

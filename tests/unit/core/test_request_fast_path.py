@@ -25,7 +25,7 @@ LINES = [ROUTE, f"{ROUTE}, <sip:192.0.2.101;lr>", "X: 1", "Subject: a,b", "Expir
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory: pytest.TempPathFactory) -> World:
+def node(tmp_path_factory: pytest.TempPathFactory) -> World:
     directory: Path = tmp_path_factory.mktemp("node")
     return World(directory)
 
@@ -35,19 +35,19 @@ def here(tmp_path_factory: pytest.TempPathFactory) -> World:
     headers=st.lists(st.sampled_from(LINES), max_size=4, unique=True),
     hops=st.sampled_from(["", "1", "9", "10", "11", "070", "100", "101", "255"]),
     via=st.sampled_from(["192.0.2.1", "192.0.2.1;rport", "192.0.2.1:5070;received=192.0.2.9"]),
-    further=st.booleans(),
+    extra=st.booleans(),
     dropped=st.integers(0, 2),
 )
-def test_forwarded_request_is_identical_on_both_paths(here, headers, hops, via, further, dropped):
-    vias = (f"{via};branch=z9hG4bKa", *(["198.51.100.7;branch=z9hG4bKb"] if further else []))
+def test_forwarded_request_is_identical_on_both_paths(node, headers, hops, via, extra, dropped):
+    vias = (f"{via};branch=z9hG4bKa", *(["198.51.100.7;branch=z9hG4bKb"] if extra else []))
     message = request("MESSAGE", headers="|".join(headers), vias=vias, max_forwards=hops)
-    relay = relay_of(here, message)
+    relay = relay_of(node, message)
     relay.own_route_count = dropped
     left = int(hops) - 1 if hops else 70
     expected = build_forwarded_request(
         message,
         URI,
-        here.worker.identity.via_prefixes[0],
+        node.worker.identity.via_prefixes[0],
         relay.top_via,
         left,
         dropped,
@@ -83,28 +83,28 @@ class PathPair:
 
     def to_both(self, data: bytes, phone: ScriptedPhone) -> list[bytes]:
         """Deliver a message to both nodes, assert equal output, and return it."""
-        found = [
+        outputs = [
             [datagram.data for datagram in world.deliver(data, phone.at)] for world in self.worlds
         ]
-        assert found[0] == found[1]
-        return found[0]
+        assert outputs[0] == outputs[1]
+        return outputs[0]
 
     def compare_paths(self, text: str) -> tuple[bool, int]:
         """Deliver an ACK to both nodes; return (fast path taken, number of messages sent)."""
-        usual, general = self.worlds
+        fast, general = self.worlds
         ack = parse(text.encode())
-        before = snapshot(usual)
-        taken = forward_ack_fast(usual.worker, ack, ALICE, 0)
-        if not taken:
-            assert snapshot(usual) == before
-            handle_unmatched_ack(make_request(usual.worker, ack, ALICE, 0), False)
+        before = snapshot(fast)
+        is_fast_path = forward_ack_fast(fast.worker, ack, ALICE, 0)
+        if not is_fast_path:
+            assert snapshot(fast) == before
+            handle_unmatched_ack(make_request(fast.worker, ack, ALICE, 0), False)
         handle_unmatched_ack(make_request(general.worker, parse(text.encode()), ALICE, 0), False)
-        assert snapshot(usual) == snapshot(general)
+        assert snapshot(fast) == snapshot(general)
         sent = [
             [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
         ]
         assert sent[0] == sent[1]
-        return taken, len(sent[0])
+        return is_fast_path, len(sent[0])
 
 
 def snapshot(world: World) -> tuple[object, ...]:
@@ -124,7 +124,7 @@ def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "taken", "sent"),
+    ("old", "new", "is_fast_path", "sent"),
     [
         ("Max-Forwards: 70", "Max-Forwards: 0", False, 0),
         ("Max-Forwards: 70\r\n", "", True, 1),
@@ -139,7 +139,7 @@ def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
         ("ACK sip:bob@192.0.2.2:5060", "ACK sip:bob@phone.example.net", False, 0),
     ],
 )
-def test_unusual_ack_is_forwarded_identically(tmp_path, old, new, taken, sent):
+def test_unusual_ack_is_forwarded_identically(tmp_path, old, new, is_fast_path, sent):
     path_pair = PathPair(tmp_path, PLAIN, tracked=False)
     assert old in path_pair.ack
-    assert path_pair.compare_paths(path_pair.ack.replace(old, new, 1)) == (taken, sent)
+    assert path_pair.compare_paths(path_pair.ack.replace(old, new, 1)) == (is_fast_path, sent)

@@ -130,26 +130,28 @@ class PathPair:
                 address_with_transport(BOB, TCP, 6),
             )
             for world in self.worlds:
-                here = (address_with_transport(world.listeners[0], TCP),)
-                world.worker.identity = ServerIdentity(world.listeners, world.domains, here)
+                streams = (address_with_transport(world.listeners[0], TCP),)
+                world.worker.identity = ServerIdentity(world.listeners, world.domains, streams)
         self.to_both(self.bob.register(contact=f"<{contact}>"), self.bob)
         self.contact, self.vias = contact, vias
 
     def to_both(self, data: bytes, phone: ScriptedPhone) -> list[Message]:
         """Deliver a request to both nodes, assert equal output, and return it."""
-        found = [
+        outputs = [
             [one.data for one in world.deliver(data, phone.at, self.listener)]
             for world in self.worlds
         ]
-        assert found[0] == found[1]
-        return [parse(one) for one in found[0]]
+        assert outputs[0] == outputs[1]
+        return [parse(one) for one in outputs[0]]
 
     def call(self, method: str = "INVITE") -> Message:
         """Send a request to bob and return it as forwarded."""
         sent = self.alice.request(method, "sip:bob@example.com", headers=self.vias)
         return self.to_both(sent, self.alice)[-1]
 
-    def build_response(self, request: Message, status: int, changes: list[tuple[str, str]]) -> bytes:
+    def build_response(
+        self, request: Message, status: int, changes: list[tuple[str, str]]
+    ) -> bytes:
         """Build bob's response to `request`, with the text replacements in `changes` applied."""
         self.bob.received.append(request)
         text = self.bob.reply(status, request.method, contact=self.contact).decode()
@@ -161,19 +163,19 @@ class PathPair:
         """Deliver a response to both nodes; return True if the fast path handled it."""
         from proxy.core.fast_response import forward_response_fast
 
-        usual, general = self.worlds
-        before = snapshot(usual)
-        taken = forward_response_fast(usual.worker, data, self.listener)
-        if not taken:
-            assert snapshot(usual) == before, data
-            usual.core.receive(b"\r\n" + data, self.bob.at, self.listener)
+        fast, general = self.worlds
+        before = snapshot(fast)
+        is_fast_path = forward_response_fast(fast.worker, data, self.listener)
+        if not is_fast_path:
+            assert snapshot(fast) == before, data
+            fast.core.receive(b"\r\n" + data, self.bob.at, self.listener)
         general.core.receive(b"\r\n" + data, self.bob.at, self.listener)
-        assert snapshot(usual) == snapshot(general), data
+        assert snapshot(fast) == snapshot(general), data
         sent = [
             [(datagram.data, datagram.to) for datagram in world.collect()] for world in self.worlds
         ]
         assert sent[0] == sent[1], data
-        return taken
+        return is_fast_path
 
 
 def snapshot(world: World) -> tuple[object, ...]:
@@ -266,7 +268,9 @@ def test_responses_after_cancel_are_forwarded_identically(tmp_path: Path) -> Non
     sent = path_pair.to_both(path_pair.alice.cancel(), path_pair.alice)
     cancel = next(one for one in sent if one.is_request)
     assert not path_pair.compare_paths(path_pair.build_response(cancel, 200, []))
-    path_pair.compare_paths(path_pair.build_response(request, 200, []))  # the 200 has crossed the CANCEL
+    path_pair.compare_paths(
+        path_pair.build_response(request, 200, [])
+    )  # the 200 has crossed the CANCEL
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -275,9 +279,9 @@ def test_random_responses_are_forwarded_identically(tmp_path_factory, data: st.D
     contact = data.draw(st.sampled_from(["sip:bob@192.0.2.2:5060", INSIDE]))
     path_pair = PathPair(tmp_path_factory.mktemp("twins"), contact, "", data.draw(st.booleans()))
     request = path_pair.call(data.draw(st.sampled_from(["INVITE", "MESSAGE"])))
-    some = st.lists(st.sampled_from(CHANGES), max_size=3)
+    change_lists = st.lists(st.sampled_from(CHANGES), max_size=3)
     for status in data.draw(st.lists(st.sampled_from([99, 100, 180, 200, 202, 486]), max_size=4)):
-        path_pair.compare_paths(path_pair.build_response(request, status, data.draw(some)))
+        path_pair.compare_paths(path_pair.build_response(request, status, data.draw(change_lists)))
 
 
 @pytest.mark.parametrize("change", CHANGES)

@@ -31,8 +31,8 @@ OUR_ROUTE = "<sip:192.0.2.100:5060;lr>"
 OTHER_ROUTE = "<sip:192.0.2.60;lr>"
 
 
-def cookie_of(here: World, message: Message) -> str:
-    return here.worker.signer.route_cookie(message.call_id, message.from_tag).decode()
+def cookie_of(node: World, message: Message) -> str:
+    return node.worker.signer.route_cookie(message.call_id, message.from_tag).decode()
 
 
 @pytest.mark.parametrize(
@@ -55,55 +55,59 @@ def test_own_route_entries_are_removed_from_top(tmp_path, route, left):
 
 
 def test_route_cookie_is_valid_in_both_directions(tmp_path):
-    here = world(tmp_path)
-    cookie = cookie_of(here, request())
-    ours = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
-    assert remove_own_routes(relay_of(here, request("BYE", headers=ours, to_tag="b")))
-    further = relay_of(here, request("BYE", headers=f"{ours}|Route: {OUR_ROUTE}, {OTHER_ROUTE}", to_tag="b"))
-    assert remove_own_routes(further)
-    assert further.get_remaining_routes() == [OTHER_ROUTE.encode()]
-    turned = request("BYE", headers=ours, to_tag="b").data.replace(b"tag=a", b"tag=x")
-    turned = turned.replace(b"tag=b", b"tag=a")
-    assert remove_own_routes(relay_of(here, parse(turned)))
-    stranger = turned.replace(b"tag=a", b"tag=y")
-    assert not remove_own_routes(relay_of(here, parse(stranger)))
-    other_call = request("BYE", headers=ours, to_tag="b").data.replace(b"c1", b"c2")
-    assert not remove_own_routes(relay_of(here, parse(other_call)))
+    node = world(tmp_path)
+    cookie = cookie_of(node, request())
+    our_route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
+    assert remove_own_routes(relay_of(node, request("BYE", headers=our_route, to_tag="b")))
+    with_more_routes = relay_of(
+        node, request("BYE", headers=f"{our_route}|Route: {OUR_ROUTE}, {OTHER_ROUTE}", to_tag="b")
+    )
+    assert remove_own_routes(with_more_routes)
+    assert with_more_routes.get_remaining_routes() == [OTHER_ROUTE.encode()]
+    reversed_request = request("BYE", headers=our_route, to_tag="b").data.replace(
+        b"tag=a", b"tag=x"
+    )
+    reversed_request = reversed_request.replace(b"tag=b", b"tag=a")
+    assert remove_own_routes(relay_of(node, parse(reversed_request)))
+    wrong_tag = reversed_request.replace(b"tag=a", b"tag=y")
+    assert not remove_own_routes(relay_of(node, parse(wrong_tag)))
+    other_call = request("BYE", headers=our_route, to_tag="b").data.replace(b"c1", b"c2")
+    assert not remove_own_routes(relay_of(node, parse(other_call)))
 
 
 @pytest.mark.parametrize("value", ["", "k", "k=", "k=0123456789abcdef", "k={}0"])
 def test_invalid_route_cookie_is_rejected(tmp_path, value):
-    here = world(tmp_path)
-    value = value.format(cookie_of(here, request()))
+    node = world(tmp_path)
+    value = value.format(cookie_of(node, request()))
     headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OUR_ROUTE}"
-    assert not remove_own_routes(relay_of(here, request("BYE", headers=headers)))
+    assert not remove_own_routes(relay_of(node, request("BYE", headers=headers)))
 
 
 def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
-    here = world(tmp_path)
-    k = cookie_of(here, request())
-    ours = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
-    relay = relay_of(here, request("BYE", headers=f"Route: {ours}", to_tag="b"))
+    node = world(tmp_path)
+    k = cookie_of(node, request())
+    our_routes = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
+    relay = relay_of(node, request("BYE", headers=f"Route: {our_routes}", to_tag="b"))
     assert (remove_own_routes(relay), relay.own_route_count) == (True, 2)
     assert (b";caller=a" in relay.flow_tokens, b";callee=b" in relay.flow_tokens) == (True, True)
 
 
 @pytest.mark.parametrize(("mark", "host"), [("k=0123456789abcdef", 100), ("did=7.1", 2)])
 def test_last_route_from_strict_router_is_target_even_if_local(tmp_path, mark, host):
-    here = world(tmp_path)
-    last = f"sip:192.0.2.{host}:5060;lr;k={cookie_of(here, request())}"
+    node = world(tmp_path)
+    last = f"sip:192.0.2.{host}:5060;lr;k={cookie_of(node, request())}"
     uri = f"sip:192.0.2.100;lr;{mark}"
-    relay = relay_of(here, request("BYE", uri=uri, headers=f"Route: <{last}>", to_tag="b"))
+    relay = relay_of(node, request("BYE", uri=uri, headers=f"Route: <{last}>", to_tag="b"))
     remove_own_routes(relay)
     assert relay.request_uri == last.encode()
     assert parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
 
 
 def test_request_from_strict_router_is_restored(tmp_path):
-    here = world(tmp_path)
-    uri = f"sip:192.0.2.100:5060;lr;k={cookie_of(here, request())}"
+    node = world(tmp_path)
+    uri = f"sip:192.0.2.100:5060;lr;k={cookie_of(node, request())}"
     headers = f"Route: {OTHER_ROUTE}, <sip:bob@192.0.2.2>"
-    relay = relay_of(here, request("BYE", uri=uri, headers=headers, to_tag="b"))
+    relay = relay_of(node, request("BYE", uri=uri, headers=headers, to_tag="b"))
     assert remove_own_routes(relay)
     assert relay.request_uri == b"sip:bob@192.0.2.2"
     assert relay.get_remaining_routes() == [OTHER_ROUTE.encode()]
@@ -120,25 +124,25 @@ def test_request_to_server_with_route_is_not_strict_routing(tmp_path, uri):
 
 
 def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
-    here = world(tmp_path, "192.0.2.100:5060", "198.51.100.1:5060")
-    k = cookie_of(here, request())
-    usual = relay_of(here, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
+    node = world(tmp_path, "192.0.2.100:5060", "198.51.100.1:5060")
+    k = cookie_of(node, request())
+    usual = relay_of(node, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
     remove_own_routes(usual)
     assert usual.outgoing_listener == 1
     pair = f"Route: <sip:192.0.2.100;lr;r2=on;k={k}>, <sip:198.51.100.1:5060;lr;r2=on;k={k}>"
-    relay = relay_of(here, request(headers=pair))
+    relay = relay_of(node, request(headers=pair))
     remove_own_routes(relay)
     assert relay.outgoing_listener == 1
-    relay = relay_of(here, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1)
+    relay = relay_of(node, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1)
     remove_own_routes(relay)
     assert relay.outgoing_listener == 1  # a domain names no listener, so the incoming one is used
-    relay = relay_of(here, request(headers="Route: <sip:192.0.2.100;lr>"))
+    relay = relay_of(node, request(headers="Route: <sip:192.0.2.100;lr>"))
     remove_own_routes(relay)
     assert relay.outgoing_listener == -1  # a preloaded outbound proxy Route selects no listener
 
 
-@pytest.mark.parametrize(("epoch", "heard"), [(0, "alice <- INFO"), (7, "bob <- 404")])
-def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, heard):
+@pytest.mark.parametrize(("epoch", "expected"), [(0, "alice <- INFO"), (7, "bob <- 404")])
+def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, expected):
     """Its Route has no sipherd parameters. Calls set up by sipherd always carry a `did`."""
     flow = Flow(tmp_path)
     phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
@@ -151,7 +155,7 @@ def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, heard):
 
     assert flow.world.worker.dialog_tracker.get_dialog(key).edit_record(take_over)
     (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
-    assert line.startswith(heard)
+    assert line.startswith(expected)
     (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])
     assert line.startswith("bob <- 4"), "without our Route it is treated like any other request"
 
@@ -175,28 +179,28 @@ BOB = address("192.0.2.2:5060")
 
 
 def test_only_identical_request_from_same_sender_is_a_loop(tmp_path):
-    here = world(tmp_path)
-    first = relay_of(here, request())
+    node = world(tmp_path)
+    first = relay_of(node, request())
     assert not has_looped(first, address("192.0.2.1:5060"))
-    ours = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
+    our_via = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
     bob = "192.0.2.2;branch=z9hG4bKb"
 
     def loops(*vias: str, uri: str = "sip:bob@192.0.2.2", headers: str = "") -> bool:
-        return has_looped(relay_of(here, request(vias=vias, uri=uri, headers=headers)), BOB)
+        return has_looped(relay_of(node, request(vias=vias, uri=uri, headers=headers)), BOB)
 
-    again = (bob, ours, "192.0.2.2;branch=z9hG4bKa")
-    assert not loops(bob, ours, "192.0.2.1;branch=z9hG4bKa")  # sent back by its first recipient
+    again = (bob, our_via, "192.0.2.2;branch=z9hG4bKa")
+    assert not loops(bob, our_via, "192.0.2.1;branch=z9hG4bKa")  # sent back by its first recipient
     assert loops(*again)
     assert not loops(*again, uri="sip:carol@192.0.2.2")
-    assert not loops(bob, f"{ours}0", again[2])
+    assert not loops(bob, f"{our_via}0", again[2])
     assert not loops(*again, headers="Route: <sip:192.0.2.60;lr>")
     # another proxy's Via
-    assert not loops(bob, ours.replace("2.100", "2.101"), "192.0.2.2;branch=z9hG4bKa")
-    assert not loops(bob, ours, "192.0.2.2:5070;branch=z9hG4bKa")  # another phone on that host
+    assert not loops(bob, our_via.replace("2.100", "2.101"), "192.0.2.2;branch=z9hG4bKa")
+    assert not loops(bob, our_via, "192.0.2.2:5070;branch=z9hG4bKa")  # another phone on that host
     behind_nat = "192.0.2.2;branch=z9hG4bKa;received=203.0.113.9"
-    assert not loops(bob, ours, behind_nat)  # the same Via behind another NAT
+    assert not loops(bob, our_via, behind_nat)  # the same Via behind another NAT
     # another phone behind the same NAT
-    assert not loops(bob, ours, "10.0.0.9;branch=z9hG4bKa;received=192.0.2.2")
+    assert not loops(bob, our_via, "10.0.0.9;branch=z9hG4bKa;received=192.0.2.2")
 
 
 @pytest.mark.parametrize(("times", "looped"), [(MAX_SPIRALS, False), (MAX_SPIRALS + 1, True)])
@@ -204,32 +208,37 @@ def test_too_many_spirals_count_as_loop(tmp_path, times, looped):
     """The limit applies however the request has changed, because contacts may point at each
     other.
     """
-    ours = [f"192.0.2.100:5060;branch=z9hG4bK{number}" for number in range(times)]
-    relay = relay_of(world(tmp_path), request(vias=("192.0.2.2;branch=z9hG4bKb", *ours, "a.test")))
+    our_vias = [f"192.0.2.100:5060;branch=z9hG4bK{number}" for number in range(times)]
+    relay = relay_of(
+        world(tmp_path), request(vias=("192.0.2.2;branch=z9hG4bKb", *our_vias, "a.test"))
+    )
     assert has_looped(relay, BOB) == looped
 
 
 def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
-    here = world(tmp_path)
-    first = relay_of(here, request(vias=("192.0.2.1;branch=z9hG4bKa",)))
-    ours = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
+    node = world(tmp_path)
+    first = relay_of(node, request(vias=("192.0.2.1;branch=z9hG4bKa",)))
+    our_via = f"192.0.2.100:5060;branch={first.make_via_branch(TARGET, 0).decode()}"
     spiral = relay_of(
-        here, request(vias=("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa"))
+        node, request(vias=("192.0.2.2;branch=z9hG4bKb", our_via, "192.0.2.1;branch=z9hG4bKa"))
     )
-    beside = "192.0.2.100:5070;branch=z9hG4bKc"  # another server on the same host
-    assert spiral_count(relay_of(here, request(vias=(beside, "192.0.2.1;branch=z9hG4bKa")))) == 0
+    same_host_via = "192.0.2.100:5070;branch=z9hG4bKc"  # another server on the same host
+    assert (
+        spiral_count(relay_of(node, request(vias=(same_host_via, "192.0.2.1;branch=z9hG4bKa"))))
+        == 0
+    )
     assert spiral_count(first) == 0
     assert spiral_count(spiral) == 1
     assert via_branch_before_spiral(spiral) == b"z9hG4bKa"
     assert via_branch_before_spiral(first) == b""
-    spiral.init_relay(here.worker, spiral.message, BOB, 0)
+    spiral.init_relay(node.worker, spiral.message, BOB, 0)
     again = f"192.0.2.100:5060;branch={spiral.make_via_branch(TARGET, 0).decode()}"
-    before = ("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa")
-    third = relay_of(here, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
+    before = ("192.0.2.2;branch=z9hG4bKb", our_via, "192.0.2.1;branch=z9hG4bKa")
+    third = relay_of(node, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
     assert (spiral_count(third), via_branch_before_spiral(third)) == (2, b"z9hG4bKa")
     forged = f"192.0.2.100:5060;branch=z9hG4bK{'0' * 32}"
-    made_up = ("192.0.2.2;branch=z9hG4bKb", forged, "192.0.2.1;branch=z9hG4bKa")
-    assert via_branch_before_spiral(relay_of(here, request(vias=made_up))) == b""
+    forged_vias = ("192.0.2.2;branch=z9hG4bKb", forged, "192.0.2.1;branch=z9hG4bKa")
+    assert via_branch_before_spiral(relay_of(node, request(vias=forged_vias))) == b""
 
 
 # -- Flow tokens: signed by the proxy, and valid for one Contact in one call ----------------------
@@ -274,14 +283,15 @@ def test_flow_token_is_same_on_every_node():
 def test_callee_flow_token_is_added_to_response_once():
     route, reach = b"<sip:192.0.2.100:5060;lr", b"203.0.113.8:40001"
     answer = response(200, routes=b"Record-Route: %b;k=0123456789abcdef>\r\n" % route)
-    ((_, told),) = callee_token_edits(SIGNER, route, answer, CONTACT, reach)
-    assert told is not None
+    ((_, edited),) = callee_token_edits(SIGNER, route, answer, CONTACT, reach)
+    assert edited is not None
     assert (
-        flow_token_address(SIGNER, told, CALLEE_FLOW_TOKEN_PARAM, answer.call_id, CONTACT) == reach
+        flow_token_address(SIGNER, edited, CALLEE_FLOW_TOKEN_PARAM, answer.call_id, CONTACT)
+        == reach
     )
     assert callee_token_edits(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach) == ()
     assert callee_token_edits(SIGNER, route, answer, b"", reach) == ()
-    for routes in (b"Record-Route: %b\r\n" % told, b"Record-Route: %b>\r\n" % route, b""):
+    for routes in (b"Record-Route: %b\r\n" % edited, b"Record-Route: %b>\r\n" % route, b""):
         assert callee_token_edits(SIGNER, route, response(200, routes=routes), CONTACT, reach) == ()
 
 
@@ -303,17 +313,17 @@ def test_contact_is_rewritten_to_reachable_address():
         == b"<sip:bob@192.0.2.8:1;ob;transport=tcp>"
     )
     # transport appears only once (RFC 3261 §19.1.1)
-    for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):
+    for params in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):
         flow = contact_with_address(
-            b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1"
+            b"sip:x@df7jal.invalid" + params, b"[2001:db8::9]:80;transport=wss;flow=1"
         )
         assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"
 
 
 def test_loop_is_detected_after_any_number_of_hops(tmp_path):
-    here = world(tmp_path)
-    first = relay_of(here, request())
-    ours = "192.0.2.100:5060;branch=" + first.make_via_branch(target_for(b"sip:a"), 0).decode()
+    node = world(tmp_path)
+    first = relay_of(node, request())
+    our_via = "192.0.2.100:5060;branch=" + first.make_via_branch(target_for(b"sip:a"), 0).decode()
     since = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 7, 8)]
-    again = relay_of(here, request(vias=(*since, ours, "192.0.2.1;branch=z9hG4bKa")))
+    again = relay_of(node, request(vias=(*since, our_via, "192.0.2.1;branch=z9hG4bKa")))
     assert has_looped(again, again.source)

@@ -22,15 +22,15 @@ OUR_ROUTE = "<sip:sip1.example.net;lr>"
 
 @pytest.fixture
 def world(tmp_path: Path) -> World:
-    made = World(tmp_path, names=NAMES)
+    node = World(tmp_path, names=NAMES)
     bob = ScriptedPhone("bob", BOB)
-    made.deliver(bob.register(), BOB)
-    return made
+    node.deliver(bob.register(), BOB)
+    return node
 
 
 @pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize(
-    ("route", "answer"),
+    ("route", "expected"),
     [
         (OUR_ROUTE, "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
         (f"{OUR_ROUTE}, <sip:192.0.2.100;lr>", "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"),
@@ -41,7 +41,7 @@ def world(tmp_path: Path) -> World:
         (f"{OUR_ROUTE}, <sip:192.0.2.66;lr>", "192.0.2.1:5060 403 Preload Route denied"),
     ],
 )
-def test_initial_request_with_preloaded_route(world, route, answer, waits):
+def test_initial_request_with_preloaded_route(world, route, expected, waits):
     world.delays_dns = waits
     alice = ScriptedPhone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {route}")
@@ -51,27 +51,31 @@ def test_initial_request_with_preloaded_route(world, route, answer, waits):
         for _ in range(route.count("example.net")):
             world.complete_dns_queries()
         sent = world.collect()
-    assert str(sent[-1]) == answer
+    assert str(sent[-1]) == expected
 
 
 def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
-    asked = []
+    queries = []
     world.worker.resolve = lambda *arguments: (
-        asked.append(arguments[:3]),
+        queries.append(arguments[:3]),
         arguments[3](NextHopResult(())),
     )
-    for place in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
-        route = f"Route: <sip:{place};lr>"
+    for hostport in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
+        route = f"Route: <sip:{hostport};lr>"
         world.deliver(
-            ScriptedPhone(place[:3], ALICE).request("INVITE", "sip:bob@example.com", headers=route),
+            ScriptedPhone(hostport[:3], ALICE).request(
+                "INVITE", "sip:bob@example.com", headers=route
+            ),
             ALICE,
         )
-    assert asked == [(b"sip1.example.net", 5070, b"udp")]
+    assert queries == [(b"sip1.example.net", 5070, b"udp")]
 
 
-@pytest.mark.parametrize("named", ["somebody@sip1.example.net", "sip1.example.net;transport=sctp"])
-def test_route_with_user_or_unsupported_transport_is_not_local(world, named):
-    route = f"Route: <sip:{named};lr>"
+@pytest.mark.parametrize(
+    "route_uri", ["somebody@sip1.example.net", "sip1.example.net;transport=sctp"]
+)
+def test_route_with_user_or_unsupported_transport_is_not_local(world, route_uri):
+    route = f"Route: <sip:{route_uri};lr>"
     invite = ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=route)
     assert [one.line for one in world.deliver(invite, ALICE)] == ["403 Preload Route denied"]
 
@@ -105,14 +109,14 @@ def test_completed_route_lookups_do_not_count_against_limit(world):
         assert (sent.to, sent.header("Route")) == (BOB, None)
 
 
-@pytest.mark.parametrize("ours", [OUR_ROUTE, "<sip:192.0.2.100;lr>"])
-def test_complete_call_with_outbound_proxy_route(world, ours):
+@pytest.mark.parametrize("route", [OUR_ROUTE, "<sip:192.0.2.100;lr>"])
+def test_complete_call_with_outbound_proxy_route(world, route):
     alice, bob = ScriptedPhone("alice", ALICE), ScriptedPhone("bob", BOB)
-    invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {ours}")
+    invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {route}")
     bob.received.append(world.deliver(invite, ALICE)[-1].message)
     (answer,) = world.deliver(bob.reply(200, "INVITE"), BOB)
     alice.enter_dialog(answer.message, caller=True)
-    alice.routes.insert(0, ours)
+    alice.routes.insert(0, route)
     for method in ("ACK", "BYE"):
         number = str(answer.message.cseq + (method == "BYE"))
         (sent,) = world.deliver(alice.in_dialog(method, cseq=number), ALICE)

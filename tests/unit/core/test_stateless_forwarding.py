@@ -28,11 +28,11 @@ def kit_of(directory: Path, profiles: list[str] | None = None) -> PolicyKit:
     return with_policy(directory, policy, listeners=LISTENERS, profiles=profiles)
 
 
-@pytest.mark.parametrize("dies", [False, True])
-def test_in_dialog_requests_reach_nated_callee_on_second_listener(tmp_path, dies):
+@pytest.mark.parametrize("crashes", [False, True])
+def test_in_dialog_requests_reach_nated_callee_on_second_listener(tmp_path, crashes):
     kit = kit_of(tmp_path)
     invite = kit.request("INVITE", BOB)[-1]
-    if dies:
+    if crashes:
         kit.world.start_worker()
     (answer,) = kit.answer(invite, 200, headers=BEHIND_NAT)
     sent = kit.follow_up(answer, "ACK") + kit.follow_up(answer, "BYE")
@@ -72,42 +72,44 @@ def test_stateful_contact_fix_applies_only_to_untracked_calls(tmp_path, profiles
 
 
 @pytest.mark.parametrize(
-    ("vias", "headers", "goes"),
+    ("vias", "headers", "is_forwarded"),
     [([], "", True), (SPIRAL_VIAS, "", False), ([], "Max-Breadth: 0", False)],
 )
-def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(tmp_path, vias, headers, goes):
-    here = world(tmp_path)
-    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+def test_ack_to_cached_address_obeys_spiral_and_breadth_limits(
+    tmp_path, vias, headers, is_forwarded
+):
+    node = world(tmp_path)
+    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
     route, via = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>", "192.0.2.1;branch=z9hG4bKb"
-    assert here.deliver(request("ACK", headers=route, to_tag="b").data, CALLER)
+    assert node.deliver(request("ACK", headers=route, to_tag="b").data, CALLER)
     ack = request("ACK", headers=f"{route}|{headers}", vias=(via, *vias), to_tag="b")
-    assert len(here.deliver(ack.data, CALLER)) == goes
+    assert len(node.deliver(ack.data, CALLER)) == is_forwarded
 
 
-@pytest.mark.parametrize(("more", "ways"), [(["[2001:db8::100]:5060"], [1]), ([], [])])
-def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, ways):
-    here = world(tmp_path, LISTENERS[0], *more)
-    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+@pytest.mark.parametrize(("more", "listeners"), [(["[2001:db8::100]:5060"], [1]), ([], [])])
+def test_ack_to_cached_address_uses_listener_of_its_family(tmp_path, more, listeners):
+    node = world(tmp_path, LISTENERS[0], *more)
+    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
     ack = request("ACK", "sip:bob@[2001:db8::2]", route, to_tag="b").data
-    assert [[datagram.listener for datagram in here.deliver(ack, CALLER)] for _ in range(2)] == [
-        ways
+    assert [[datagram.listener for datagram in node.deliver(ack, CALLER)] for _ in range(2)] == [
+        listeners
     ] * 2
 
 
 @pytest.mark.parametrize("paths", [("", ""), ("<sip:192.0.2.70;lr>", "<sip:192.0.2.71;lr>")])
 def test_cancel_after_crash_has_right_branch_for_identical_contacts(tmp_path, paths):
-    here = world(tmp_path)
+    node = world(tmp_path)
     for number, path in enumerate(paths):
         bob = ScriptedPhone(
             "bob", address("192.0.2.70:5060" if path else f"203.0.113.{number}:4000")
         )
         contact = f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'
         headers = f"Supported: path|Path: {path}" if path else ""
-        here.deliver(bob.register(contact=contact, call_id=str(number), headers=headers), bob.at)
-    _, *invites = here.deliver(request(uri="sip:bob@example.com").data, CALLER)
-    here.start_worker()
-    cancels = here.deliver(request("CANCEL", uri="sip:bob@example.com").data, CALLER)
+        node.deliver(bob.register(contact=contact, call_id=str(number), headers=headers), bob.at)
+    _, *invites = node.deliver(request(uri="sip:bob@example.com").data, CALLER)
+    node.start_worker()
+    cancels = node.deliver(request("CANCEL", uri="sip:bob@example.com").data, CALLER)
     before, after = (
         {datagram.to: datagram.message.branch for datagram in sent} for sent in (invites, cancels)
     )
@@ -115,38 +117,38 @@ def test_cancel_after_crash_has_right_branch_for_identical_contacts(tmp_path, pa
 
 
 def test_ack_for_local_response_is_absorbed(tmp_path):
-    here = world(tmp_path)
-    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+    node = world(tmp_path)
+    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
-    tags = "b", here.worker.signer.local_to_tag(request()).decode()
-    sent = [here.deliver(request("ACK", headers=route, to_tag=tag).data, CALLER) for tag in tags]
+    tags = "b", node.worker.signer.local_to_tag(request()).decode()
+    sent = [node.deliver(request("ACK", headers=route, to_tag=tag).data, CALLER) for tag in tags]
     assert [len(datagrams) for datagrams in sent] == [1, 0]
 
 
 def test_ack_to_host_name_carries_max_breadth(tmp_path):
-    here = world(tmp_path)
-    here.names = {b"pc.example.org": (address("192.0.2.7:5060"),)}
+    node = world(tmp_path)
+    node.names = {b"pc.example.org": (address("192.0.2.7:5060"),)}
     bob = ScriptedPhone("bob", address("192.0.2.7:5060"))
     for user in ("one", "two"):
-        here.deliver(bob.register(contact=f"<sip:{user}@pc.example.org>"), bob.at)
-    sent = here.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
+        node.deliver(bob.register(contact=f"<sip:{user}@pc.example.org>"), bob.at)
+    sent = node.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
     assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
 
 
 def test_cancel_after_crash_reaches_all_branches_within_max_breadth(tmp_path):
-    here = world(tmp_path)
+    node = world(tmp_path)
     for host in (2, 3, 4):
-        register_target(here, f"sip:bob@192.0.2.{host}:5060")
+        register_target(node, f"sip:bob@192.0.2.{host}:5060")
     sent = []
     for method in ("INVITE", "CANCEL"):
         message = request(method, "sip:bob@example.com", "Max-Breadth: 3")
         sent.append(
             {
                 datagram.to: datagram.message.branch
-                for datagram in here.deliver(message.data, CALLER)[-3:]
+                for datagram in node.deliver(message.data, CALLER)[-3:]
             }
         )
-        here.start_worker()
+        node.start_worker()
     assert (len(sent[0]), sent[0]) == (3, sent[1])
 
 
@@ -162,23 +164,23 @@ def test_response_after_crash_goes_to_previous_hop_and_updates_dialog(tmp_path):
 
 
 def test_stateless_cancel_skips_phone_that_does_not_allow_invite(tmp_path):
-    here, bob = world(tmp_path, *LISTENERS), ScriptedPhone("bob", address("192.0.2.2:5060"))
-    here.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
+    node, bob = world(tmp_path, *LISTENERS), ScriptedPhone("bob", address("192.0.2.2:5060"))
+    node.deliver(bob.register(headers="Allow: MESSAGE"), bob.at)
     cancel = request("CANCEL", uri="sip:bob@example.com").data
-    (sent,) = here.deliver(cancel, address("192.0.2.1:40001"), 1)
+    (sent,) = node.deliver(cancel, address("192.0.2.1:40001"), 1)
     assert (sent.message.status, sent.to, sent.listener) == (481, CALLER, 1)
 
 
 @pytest.mark.parametrize("host", [b"192.0.2.7", b"192.0.2.8"])
 def test_any_registered_phone_of_user_may_cancel_external_call(tmp_path, host):
-    here = world(tmp_path)
+    node = world(tmp_path)
     for at in ("192.0.2.7:5060", "192.0.2.8:5060"):
-        here.deliver(
+        node.deliver(
             ScriptedPhone("alice", address(at)).register(call_id=at, headers="Allow: INVITE"),
             address(at),
         )
     cancel = request("CANCEL", uri="sip:eve@198.51.100.9").data
-    assert [datagram.line[:6] for datagram in here.deliver(cancel, Address.parse(host, 5060))] == [
+    assert [datagram.line[:6] for datagram in node.deliver(cancel, Address.parse(host, 5060))] == [
         "CANCEL"
     ]
 
@@ -191,14 +193,16 @@ def test_late_2xx_from_transfer_target_after_crash_gets_ack_and_bye(tmp_path, st
     flow.run(["registered carol 192.0.2.3:5060", "registered late 192.0.2.4:5060 user=carol"])
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
-    described = 'headers="Content-Type: application/sdp" body=sound'
-    flow.run([f"reply carol 200 {described}", "wait 0", f"reply alice 200 {described}", "crash"])
-    heard = []
+    with_sdp = 'headers="Content-Type: application/sdp" body=sound'
+    flow.run([f"reply carol 200 {with_sdp}", "wait 0", f"reply alice 200 {with_sdp}", "crash"])
+    methods = []
     for name in ("late", "late", "carol"):
-        answer = flow.phones[name].reply(status, "INVITE")
-        for back in flow.world.deliver(answer, flow.phones[name].at):
-            heard += [datagram.line[:3] for datagram in flow.world.deliver(back.data, back.to)]
-    assert heard == ["ACK", "BYE", "ACK"] * (status == 200)
+        response = flow.phones[name].reply(status, "INVITE")
+        for looped in flow.world.deliver(response, flow.phones[name].at):
+            methods += [
+                datagram.line[:3] for datagram in flow.world.deliver(looped.data, looped.to)
+            ]
+    assert methods == ["ACK", "BYE", "ACK"] * (status == 200)
     assert flow.run(["dialog carol INFO"])[0].startswith("alice <- INFO")
 
 
@@ -256,19 +260,19 @@ def test_topology_hidden_call_keeps_listener_of_each_party(tmp_path):
     invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="198.51.100.2:5060", listener=1)[-1]
     (answer,) = kit.answer(invite, 200)
     (info,) = kit.follow_up(answer, "UPDATE", listener=1)
-    shown = info.header("Contact"), info.listener, kit.answer(info, 200)[0].listener
-    assert shown == (None, 0, 1)
+    observed = info.header("Contact"), info.listener, kit.answer(info, 200)[0].listener
+    assert observed == (None, 0, 1)
 
 
 def test_host_name_in_dialog_route_is_resolved_once(tmp_path):
     """No extra lookup checks whether the name is local."""
-    here, asked = world(tmp_path), []
-    here.worker.resolve = lambda *arguments: asked.append(arguments[0])
-    cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
+    node, queries = world(tmp_path), []
+    node.worker.resolve = lambda *arguments: queries.append(arguments[0])
+    cookie = node.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>, <sip:edge.example.org;lr>"
-    here.deliver(request("BYE", headers=route, to_tag="b").data, CALLER)
-    here.wait(10)
-    assert asked == [b"edge.example.org"]
+    node.deliver(request("BYE", headers=route, to_tag="b").data, CALLER)
+    node.wait(10)
+    assert queries == [b"edge.example.org"]
 
 
 def test_unforwarded_ack_does_not_confirm_dialog(tmp_path):

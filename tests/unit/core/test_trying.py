@@ -16,13 +16,13 @@ ALICE = address("192.0.2.1:5060")
 LINE = "INVITE sip:bob@192.0.2.2:5060"
 
 
-def responses_after(pause: float, directory: Path, then: int) -> list[str]:
+def responses_after(pause: float, directory: Path, final_status: int) -> list[str]:
     """Return the messages sent for an INVITE whose policy sleeps for `pause` seconds."""
 
     async def on_request(request: Request) -> None:
         await request.sleep(pause)
-        if then:
-            request.reply(then)
+        if final_status:
+            request.reply(final_status)
         else:
             request.relay([target_for(b"sip:bob@192.0.2.2:5060")])
 
@@ -35,7 +35,7 @@ def responses_after(pause: float, directory: Path, then: int) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("pause", "then", "heard"),
+    ("pause", "final_status", "expected"),
     [
         (0.1, 403, ["403 Forbidden"]),
         # without a 100 the caller retransmits, possibly to another worker
@@ -46,8 +46,8 @@ def responses_after(pause: float, directory: Path, then: int) -> list[str]:
         (1.0, 0, [LINE, "100 Trying"]),
     ],
 )
-def test_100_is_delayed_three_seconds_while_policy_waits(tmp_path, pause, then, heard):
-    assert responses_after(pause, tmp_path, then) == heard
+def test_100_is_delayed_three_seconds_while_policy_waits(tmp_path, pause, final_status, expected):
+    assert responses_after(pause, tmp_path, final_status) == expected
 
 
 def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
@@ -56,12 +56,12 @@ def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
 
     world = World(tmp_path, on_request)
     world.worker.trying_delay_s = 0.2
-    asked = []
-    world.worker.resolve = lambda *arguments: asked.append(arguments)
+    queries = []
+    world.worker.resolve = lambda *arguments: queries.append(arguments)
     sent = world.deliver(
         ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE
     )
-    assert len(asked) == 1
+    assert len(queries) == 1
     assert sent + world.wait(1.0) == []
     assert [datagram.line for datagram in world.wait(2.5)] == ["100 Trying"]
 

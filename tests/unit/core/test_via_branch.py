@@ -107,8 +107,8 @@ def test_only_our_own_responses_are_recognised():
     assert not signer.verify_via_branch(branch, b"z9hG4bKa", HOST, response(branch, cseq=2))
     forged = branch[:-1] + (b"0" if branch[-1:] != b"0" else b"1")
     assert not signer.verify_via_branch(forged, b"z9hG4bKa", HOST, response(forged))
-    for odd in (b"z9hG4bK", branch[:-16] + b"-" + branch[-15:], branch[:-1] + b"x"):
-        assert not signer.verify_via_branch(odd, b"z9hG4bKa", HOST, response(odd))
+    for malformed in (b"z9hG4bK", branch[:-16] + b"-" + branch[-15:], branch[:-1] + b"x"):
+        assert not signer.verify_via_branch(malformed, b"z9hG4bKa", HOST, response(malformed))
 
 
 def test_signed_fields_have_unambiguous_boundaries():
@@ -153,7 +153,7 @@ def signed_samples() -> dict[str, object]:
     nonces = DigestNonceIssuer(
         b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node=7
     )
-    hidden = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
+    hiding = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"
     loop, aim = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
     return {
@@ -172,7 +172,7 @@ def signed_samples() -> dict[str, object]:
             signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True
         ),
         "call": external_call_id(signer, b"PBX", call, b"a"),
-        "other side": external_tag(signer, hidden, TO_CALLER, b"a"),
+        "other side": external_tag(signer, hiding, TO_CALLER, b"a"),
     }
 
 

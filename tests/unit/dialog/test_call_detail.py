@@ -134,9 +134,13 @@ def test_line_is_what_a_json_library_writes(text, talked_ms):
     )
     record.variables, record.media_stats = {text: text}, b'{"mos":\n4.25}'
     line = format_cdr(record.key, encode(record), (text, text))
-    cdr, shown = orjson.loads(line), text.decode("utf-8", "backslashreplace")
+    cdr, decoded = orjson.loads(line), text.decode("utf-8", "backslashreplace")
     assert line == orjson.dumps(cdr) + b"\n"
-    assert (cdr["number"], cdr["variables"], cdr["media"]) == (shown, {shown: shown}, {"mos": 4.25})
+    assert (cdr["number"], cdr["variables"], cdr["media"]) == (
+        decoded,
+        {decoded: decoded},
+        {"mos": 4.25},
+    )
     assert cdr["duration"] == talked_ms / 1_000
 
 

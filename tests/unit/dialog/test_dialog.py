@@ -97,20 +97,20 @@ class TrackerPair:
 
 
 @pytest.fixture
-def hands(tmp_path: Path) -> TrackerPair:
+def trackers(tmp_path: Path) -> TrackerPair:
     return TrackerPair(tmp_path)
 
 
-def test_dialog_ids_are_never_reused(hands, tmp_path):
+def test_dialog_ids_are_never_reused(trackers, tmp_path):
     seen = set()
     for round_ in range(3):
-        hands.table.begin_dialog_id_epoch(5)  # the clock was set back
+        trackers.table.begin_dialog_id_epoch(5)  # the clock was set back
         # other header fields must not overlap the ID fields
-        hands.table.set_legacy_timestamp(WALL_MS)
-        for tracker in (hands.tracker(0), hands.tracker(1)):
+        trackers.table.set_legacy_timestamp(WALL_MS)
+        for tracker in (trackers.tracker(0), trackers.tracker(1)):
             seen |= {tracker.store.new_dialog_id() for _ in range(5_000)}
         assert len(seen) == 10_000 * (round_ + 1)
-    hands.table.close(clean=True)
+    trackers.table.close(clean=True)
     again = DialogTable.open_and_recover(str(tmp_path / "dialogs.table"))
     epoch = again.dialog_id_epoch()
     assert again.begin_dialog_id_epoch(5) == epoch + 1
@@ -118,28 +118,28 @@ def test_dialog_ids_are_never_reused(hands, tmp_path):
     assert again.reserve_dialog_id_block() >= 30_000
 
 
-def test_dialog_id_consists_of_counter_epoch_and_node(hands):
+def test_dialog_id_consists_of_counter_epoch_and_node(trackers):
     """Each process allocates IDs from its own block of counter values."""
-    store, epoch = hands.tracker(0, node=0xABCD).store, hands.table.dialog_id_epoch()
+    store, epoch = trackers.tracker(0, node=0xABCD).store, trackers.table.dialog_id_epoch()
     assert store.new_dialog_id()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
-    theirs = hands.other.store.new_dialog_id()
-    assert theirs[:8] not in {store.new_dialog_id()[:8] for _ in range(DIALOG_IDS_PER_BLOCK)}
+    other_id = trackers.other.store.new_dialog_id()
+    assert other_id[:8] not in {store.new_dialog_id()[:8] for _ in range(DIALOG_IDS_PER_BLOCK)}
 
 
-def test_dialog_and_record_format_the_dialog_id_identically(hands):
-    dialog = hands.create()
+def test_dialog_and_record_format_the_dialog_id_identically(trackers):
+    dialog = trackers.create()
     assert dialog.did.decode() == dialog.record().did
 
 
-def test_new_record_contains_all_initial_call_data(hands):
-    hands.one.store.rules = DialogTrackingSettings(tag=b"usual")
+def test_new_record_contains_all_initial_call_data(trackers):
+    trackers.one.store.rules = DialogTrackingSettings(tag=b"usual")
     flags, later = (
         at.FLAG_OPTIONS_PING_CALLER | at.FLAG_STORE_CALLER_SDP,
         encode_pairs([(b"account", b"a@x")]),
     )
     message = parse(invite(cseq=7).data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
-    places = b"s:1", flags, 20, b"192.0.2.1:5060", b"192.0.2.9:1"
-    dialog = hands.one.create(message, *places, b"vip", later)
+    fields = b"s:1", flags, 20, b"192.0.2.1:5060", b"192.0.2.9:1"
+    dialog = trackers.one.create(message, *fields, b"vip", later)
     record = dialog.record()
     caller = Leg(b"a", b"sip:a@192.0.2.1", b"", b"s:1", DialogState.UNCONFIRMED, sdp=b"v=0")
     caller.real_address = b"192.0.2.9:1"
@@ -152,7 +152,7 @@ def test_new_record_contains_all_initial_call_data(hands):
         version=record.version,
         invite_branch_hash=record.invite_branch_hash,
         created_ms=WALL_MS,
-        next_check_at=WALL_MS // 1_000 + hands.one.store.rules.setup_timeout_s,
+        next_check_at=WALL_MS // 1_000 + trackers.one.store.rules.setup_timeout_s,
         lifetime_s=20,
         flags=flags,
         invite_cseq=7,
@@ -171,7 +171,7 @@ def test_new_record_contains_all_initial_call_data(hands):
         b"Gone",
         None,
     )
-    assert hands.create(2).record().sharing_tag == b"usual"
+    assert trackers.create(2).record().sharing_tag == b"usual"
     assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
     dialog.update_extensions(lambda payload: {b"phrase": b"Back"})
     assert dialog.end(
@@ -183,25 +183,25 @@ def test_new_record_contains_all_initial_call_data(hands):
     )
 
 
-def test_large_cseq_and_lifetime_are_stored(hands):
+def test_large_cseq_and_lifetime_are_stored(trackers):
     first = 0x7FFE_FFFF
-    dialog = hands.one.create(invite(cseq=first), b"s:1", 0, 86_400)
+    dialog = trackers.one.create(invite(cseq=first), b"s:1", 0, 86_400)
     dialog.on_provisional(response(180, b"c", cseq=first), b"s:2", b"d")
     dialog.on_answer(response(200, cseq=first), b"s:2", b"d")
     record = dialog.record()
     assert [leg.caller_cseq for leg in record.callees] == [first, first]
     assert record.timeout_at == WALL_MS // 1_000 + 86_400
-    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2))
     for number in (first + 2, first + 1):
-        assert not found.on_bye_response(number, 503)
-    assert found.record().callees[1].caller_cseq == first + 2
+        assert not matched.on_bye_response(number, 503)
+    assert matched.record().callees[1].caller_cseq == first + 2
 
 
-def test_long_uris_and_routes_are_limited_to_what_peers_accept(hands):
+def test_long_uris_and_routes_are_limited_to_what_peers_accept(trackers):
     contact = b"sip:%b@h" % (b"x" * 506)
     long = invite(contact=b"<%b>" % contact).data.replace(b"@example.com>", b"@%b>" % (b"h" * 600))
     long = long.replace(b"From:", b"Record-Route: <sip:%b;lr>\r\nFrom:" % (b"p" * 2_040))
-    record = hands.one.create(parse(long), b"s:1").record()
+    record = trackers.one.create(parse(long), b"s:1").record()
     assert record.caller.route_set == b""
     assert (len(record.from_uri), len(record.to_uri), record.caller.contact) == (512, 512, contact)
 
@@ -215,51 +215,51 @@ def test_flag_letters_match_opensips():
         parse_dialog_flag_letters("Px")
 
 
-def test_watcher_is_notified_once_per_state_change(hands):
-    heard = []
-    hands.one.store.on_dialog_state_change = lambda key, before, now: heard.append(
+def test_watcher_is_notified_once_per_state_change(trackers):
+    notifications = []
+    trackers.one.store.on_dialog_state_change = lambda key, before, now: notifications.append(
         (before, now[at.STATE_OFFSET])
     )
-    assert hands.confirmed().set_variable(b"account", b"17")
-    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
-    found.on_ack()
-    assert heard == [(1, 3), (3, 4)]
-    assert found.record().next_check_at == found.record().timeout_at, (
+    assert trackers.confirmed().set_variable(b"account", b"17")
+    matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
+    matched.on_ack()
+    assert notifications == [(1, 3), (3, 4)]
+    assert matched.record().next_check_at == matched.record().timeout_at, (
         "only the lifetime is still due"
     )
 
 
-def test_second_call_with_same_key_has_later_creation_time(hands):
+def test_second_call_with_same_key_has_later_creation_time(trackers):
     """This holds even within one millisecond, because other nodes order calls by that time."""
-    first = hands.create()
+    first = trackers.create()
     assert first.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    second = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
+    second = trackers.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
     assert second.record().created_ms > first.record().created_ms
-    assert hands.table.read(first.key + b"\0" + first.did) == first.encoded_record
+    assert trackers.table.read(first.key + b"\0" + first.did) == first.encoded_record
 
 
-def test_new_call_replaces_one_already_set_aside_by_crashed_worker(hands):
-    first = hands.create()
+def test_new_call_replaces_one_already_set_aside_by_crashed_worker(trackers):
+    first = trackers.create()
     assert first.on_failure(407)
-    assert hands.one.store.commit_record(first.key + b"\0" + first.did, 0, first.encoded_record)
-    assert hands.one.create(invite(cseq=2), b"s:1").key == first.key
+    assert trackers.one.store.commit_record(first.key + b"\0" + first.did, 0, first.encoded_record)
+    assert trackers.one.create(invite(cseq=2), b"s:1").key == first.key
 
 
 @pytest.mark.parametrize(
     ("flags", "count"),
     [(at.FLAG_CDR_WRITE_STARTED, 2), (at.FLAG_CDR_WRITE_STARTED | at.FLAG_CDR_WRITTEN, 1)],
 )
-def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(hands, flags, count):
-    assert hands.create().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, flags)
-    assert hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1") is not None
-    assert hands.table.count == count
+def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(trackers, flags, count):
+    assert trackers.create().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, flags)
+    assert trackers.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1") is not None
+    assert trackers.table.count == count
 
 
 @pytest.mark.parametrize(
-    ("seconds", "by", "due"), [(90, b"", 60), (600, b"", 568), (600, b"INVITE", 300)]
+    ("seconds", "refresher", "due"), [(90, b"", 60), (600, b"", 568), (600, b"INVITE", 300)]
 )
-def test_session_timer_refreshes_at_half_interval_and_ends_before_expiry(seconds, by, due):
-    assert SessionTimer(seconds, 1_000, by).deadline == 1_000 + due
+def test_session_timer_refreshes_at_half_interval_and_ends_before_expiry(seconds, refresher, due):
+    assert SessionTimer(seconds, 1_000, refresher).deadline == 1_000 + due
 
 
 CHANGES: list[Callable[[Dialog], object]] = [
@@ -281,59 +281,59 @@ CHANGES: list[Callable[[Dialog], object]] = [
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_change_is_applied_to_latest_record(hands, change):
-    hands.create().on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    call = hands.one.match_dialog(in_dialog_request(b"INFO", 2))
+def test_change_is_applied_to_latest_record(trackers, change):
+    trackers.create().on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    call = trackers.one.match_dialog(in_dialog_request(b"INFO", 2))
     assert call.join_profile(b"all", b"", 0)
-    elsewhere = hands.other.get_dialog(call.key)
+    elsewhere = trackers.other.get_dialog(call.key)
     assert elsewhere.set_variable(b"account", b"17")
-    hands.one.store.set_time(WALL_MS + 200_000)
+    trackers.one.store.set_time(WALL_MS + 200_000)
     change(call)
-    newest = hands.other.get_dialog(call.key)
+    newest = trackers.other.get_dialog(call.key)
     assert (newest.encoded_record, newest.variable(b"account")) == (call.encoded_record, b"17")
     assert newest.record().version > elsewhere.record().version
 
 
-def test_only_one_process_ends_a_dialog(hands):
-    dialog = hands.confirmed()
-    elsewhere = hands.other.get_dialog(dialog.key)
+def test_only_one_process_ends_a_dialog(trackers):
+    dialog = trackers.confirmed()
+    elsewhere = trackers.other.get_dialog(dialog.key)
     assert elsewhere.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert not dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")  # retransmission
-    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
-    assert not found.on_bye_response(2, 200)
-    assert (found.record().end_reason_text, found.record().end_code) == ("MI Termination", 200)
-    assert hands.count("dialog:failed_dialogs") == 0
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2))
+    assert not matched.on_bye_response(2, 200)
+    assert (matched.record().end_reason_text, matched.record().end_code) == ("MI Termination", 200)
+    assert trackers.count("dialog:failed_dialogs") == 0
 
 
-def test_which_bye_responses_end_the_dialog(hands):
+def test_which_bye_responses_end_the_dialog(trackers):
     """RFC 5057 §5.1."""
     ends, call = set(), 1
-    hands.confirmed(call)
+    trackers.confirmed(call)
     for number, status in enumerate((200, *range(299, 700)), 2):
-        if hands.one.match_dialog(in_dialog_request(b"BYE", number, number=call)).on_bye_response(
-            number, status
-        ):
+        if trackers.one.match_dialog(
+            in_dialog_request(b"BYE", number, number=call)
+        ).on_bye_response(number, status):
             ends.add(status)
             call = number
-            hands.confirmed(call)
-    gone = {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
-    assert ends == {200, 299} | gone
+            trackers.confirmed(call)
+    ending_statuses = {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
+    assert ends == {200, 299} | ending_statuses
 
 
 # -500: the BYE arrived during ringing
-@pytest.mark.parametrize(("came", "ended"), [(1_000, 1_000), (-500, 0)])
-def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(hands, came, ended):
-    hands.confirmed()
-    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
-    found.bye_received_ms = WALL_MS + came
-    hands.one.store.set_time(WALL_MS + 9_000)
-    assert found.on_bye_response(2, 200)
-    record = found.record()
+@pytest.mark.parametrize(("bye_delay_ms", "ended"), [(1_000, 1_000), (-500, 0)])
+def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(trackers, bye_delay_ms, ended):
+    trackers.confirmed()
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2))
+    matched.bye_received_ms = WALL_MS + bye_delay_ms
+    trackers.one.store.set_time(WALL_MS + 9_000)
+    assert matched.on_bye_response(2, 200)
+    record = matched.record()
     (leg,) = record.callees
     assert (record.ended_ms, leg.ended_at_ms) == (WALL_MS + ended, WALL_MS + ended)
     assert record.end_reason == leg.end_reason == EndReason.DOWNSTREAM_BYE
-    delay = hands.one.store.rules.delete_delay
+    delay = trackers.one.store.rules.delete_delay
     assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, (
         "the delete delay starts at the response"
     )
@@ -341,88 +341,88 @@ def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(hands, came, end
 
 @pytest.mark.parametrize("replicated", [True, False])
 def test_2xx_after_bye_ends_call_only_if_replicated(tmp_path, replicated):
-    hands = TrackerPair(tmp_path, replicated=replicated)
-    dialog = hands.create()
+    trackers = TrackerPair(tmp_path, replicated=replicated)
+    dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join_profile(b"all", b"", 0)
-    found = hands.other.match_dialog(in_dialog_request(b"BYE", 2))
-    found.bye_received_ms = WALL_MS - 5
-    assert not found.on_bye_response(2, 200)
-    (leg,) = found.record().callees
+    matched = trackers.other.match_dialog(in_dialog_request(b"BYE", 2))
+    matched.bye_received_ms = WALL_MS - 5
+    assert not matched.on_bye_response(2, 200)
+    (leg,) = matched.record().callees
     assert (leg.ended_at_ms, leg.end_reason) == (WALL_MS - 5, EndReason.DOWNSTREAM_BYE)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    found.on_ack(True)
-    assert found.state == (DialogState.DELETED if replicated else DialogState.CONFIRMED)
-    assert hands.members.member_count(b"all\0", 0) == (not replicated)
+    matched.on_ack(True)
+    assert matched.state == (DialogState.DELETED if replicated else DialogState.CONFIRMED)
+    assert trackers.members.member_count(b"all\0", 0) == (not replicated)
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
-def test_ack_for_2xx_implies_call_was_answered(hands, hangs_up):
+def test_ack_for_2xx_implies_call_was_answered(trackers, hangs_up):
     """Another node saw the 2xx. The ACK may precede or follow the BYE.
 
     An ACK for a failure response implies nothing.
     """
-    dialog = hands.create()
+    dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join_profile(b"all", b"", 0)
-    assert not hangs_up or not hands.one.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(
-        2, 200
-    )
-    ack = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
+    assert not hangs_up or not trackers.one.match_dialog(
+        in_dialog_request(b"BYE", 2)
+    ).on_bye_response(2, 200)
+    ack = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
     ack.on_ack()
     assert ack.state == DialogState.EARLY
     ack.on_ack(True)
     record, reason = ack.record(), EndReason.DOWNSTREAM_BYE if hangs_up else EndReason.NONE
     state = DialogState.DELETED if hangs_up else DialogState.CONFIRMED
     assert (record.state, record.end_reason) == (state, reason)
-    assert hands.members.member_count(b"all\0", 0) == (not hangs_up)
+    assert trackers.members.member_count(b"all\0", 0) == (not hangs_up)
 
 
 @pytest.mark.parametrize(("lifetime", "due"), [(3_600, 60), (30, 30)])
-def test_remaining_fork_keeps_its_ack_timeout(hands, lifetime, due):
-    dialog = hands.one.create(invite(), b"s:1", 0, lifetime)
+def test_remaining_fork_keeps_its_ack_timeout(trackers, lifetime, due):
+    dialog = trackers.one.create(invite(), b"s:1", 0, lifetime)
     for tag in (b"b", b"c"):
         dialog.on_answer(response(200, tag), b"s:2", b"192.0.2.2:5060")
     assert dialog.record().next_check_at == WALL_MS // 1_000 + due
-    hands.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
-    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
-    assert not found.on_bye_response(2, 200)
-    assert (found.state, found.record().next_check_at) == (
+    trackers.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2))
+    assert not matched.on_bye_response(2, 200)
+    assert (matched.state, matched.record().next_check_at) == (
         DialogState.CONFIRMED,
         WALL_MS // 1_000 + due,
     )
-    hands.one.store.set_time(WALL_MS + 9_000)
-    last = hands.one.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"c"))
+    trackers.one.store.set_time(WALL_MS + 9_000)
+    last = trackers.one.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"c"))
     assert last.on_bye_response(2, 200)
     assert [leg.ended_at_ms - WALL_MS for leg in last.record().callees] == [0, 9_000]
 
 
-def test_rejected_bye_does_not_end_dialog(hands):
-    hands.confirmed()
-    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
-    assert not found.on_bye_response(2, 503)
-    assert found.state == DialogState.CONFIRMED_NA
-    assert found.record().callees[0].caller_cseq == 2, (
+def test_rejected_bye_does_not_end_dialog(trackers):
+    trackers.confirmed()
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2))
+    assert not matched.on_bye_response(2, 503)
+    assert matched.state == DialogState.CONFIRMED_NA
+    assert matched.record().callees[0].caller_cseq == 2, (
         "the CSeq is stored although the BYE was rejected"
     )
-    assert found.on_bye_response(3, 200)
+    assert matched.on_bye_response(3, 200)
 
 
 @pytest.mark.parametrize(("status", "at_ms"), [(200, WALL_MS + 5_000), (503, 0)])
-def test_bye_from_callee_implies_call_was_answered(hands, status, at_ms):
+def test_bye_from_callee_implies_call_was_answered(trackers, status, at_ms):
     """The 2xx went through another node."""
-    hands.create().on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    hands.one.store.set_time(WALL_MS + 9_000)
-    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2, b"b", b"a"))
-    found.bye_received_ms = WALL_MS + 5_000
-    assert found.on_bye_response(2, status) == (at_ms > 0)
-    record = found.record()
+    trackers.create().on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    trackers.one.store.set_time(WALL_MS + 9_000)
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 2, b"b", b"a"))
+    matched.bye_received_ms = WALL_MS + 5_000
+    assert matched.on_bye_response(2, status) == (at_ms > 0)
+    record = matched.record()
     assert (record.answered_ms, record.ended_ms) == (at_ms, at_ms)
 
 
-def test_write_blocked_by_busy_lock_is_retried(hands):
-    dialog = hands.create()
-    store, table = hands.one.store, hands.table
+def test_write_blocked_by_busy_lock_is_retried(trackers):
+    dialog = trackers.create()
+    store, table = trackers.one.store, trackers.table
     stripe = table.hash_key(dialog.key) & table.lock_stripe_mask
 
     def blocked(change: Callable[[], object]) -> None:
@@ -446,28 +446,31 @@ def test_write_blocked_by_busy_lock_is_retried(hands):
     (leg,) = dialog.record().callees
     assert (leg.socket, leg.destination, leg.contact, leg.real_address, leg.flags) == where
     assert (dialog.state, dialog.record().end_code) == (DialogState.CONFIRMED_NA, 202)
-    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
+    matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
     store.next_commit_retry_at = 0.0
-    blocked(found.on_ack)
-    assert DialogState(found.state) == DialogState.CONFIRMED
-    dialog = found
+    blocked(matched.on_ack)
+    assert DialogState(matched.state) == DialogState.CONFIRMED
+    dialog = matched
     assert dialog.join_profile(b"all", b"", 0)
     store.next_commit_retry_at = 0.0
     blocked(lambda: dialog.on_bye_response(2, 401))
     assert dialog.is_live
-    found = hands.one.match_dialog(in_dialog_request(b"BYE", 3))
-    found.bye_received_ms = WALL_MS + 5
+    matched = trackers.one.match_dialog(in_dialog_request(b"BYE", 3))
+    matched.bye_received_ms = WALL_MS + 5
     store.next_commit_retry_at = 0.0
-    blocked(lambda: found.on_bye_response(3, 200))
-    assert found.record().callees[0].caller_cseq == 3
-    assert (found.record().ended_ms, hands.members.member_count(b"all\0", 0)) == (WALL_MS + 5, 0)
-    other = hands.create(2)
+    blocked(lambda: matched.on_bye_response(3, 200))
+    assert matched.record().callees[0].caller_cseq == 3
+    assert (matched.record().ended_ms, trackers.members.member_count(b"all\0", 0)) == (
+        WALL_MS + 5,
+        0,
+    )
+    other = trackers.create(2)
     stripe = table.hash_key(other.key) & table.lock_stripe_mask
     dialog = other
     store.next_commit_retry_at = 0.0
     blocked(lambda: other.on_failure(486))
-    assert (other.state, hands.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
-    dialog, store.next_commit_retry_at = hands.create(3), 0.0
+    assert (other.state, trackers.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
+    dialog, store.next_commit_retry_at = trackers.create(3), 0.0
     stripe = table.hash_key(dialog.key) & table.lock_stripe_mask
     blocked(
         lambda: dialog.end(
@@ -477,40 +480,44 @@ def test_write_blocked_by_busy_lock_is_retried(hands):
     record = dialog.record()
     assert (record.end_reason_text, record.end_code) == ("MI Termination", 487)
     assert record.flags == at.BYE_PENDING_FLAGS
-    assert hands.count("sipherd:lock_timeouts") == 12
+    assert trackers.count("sipherd:lock_timeouts") == 12
 
 
 @pytest.mark.parametrize("replicated", [True, False])
 def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
-    hands = TrackerPair(tmp_path, replicated=replicated)
-    call = hands.create()
+    trackers = TrackerPair(tmp_path, replicated=replicated)
+    call = trackers.create()
     assert call.on_failure(486)
-    table, hash32 = hands.table, hands.table.hash_key(call.key)
+    table, hash32 = trackers.table, trackers.table.hash_key(call.key)
     table.lock_stripe(hash32 & table.lock_stripe_mask)
-    is_gone = hands.one.store.remove_ended_dialog(call.key, call.commit_stamp, call.encoded_record)
+    is_gone = trackers.one.store.remove_ended_dialog(
+        call.key, call.commit_stamp, call.encoded_record
+    )
     table.arena.unlock(table.stripe_lock_offset(hash32))
-    assert (is_gone, hands.count("sipherd:lock_timeouts")) == (False, 1)
+    assert (is_gone, trackers.count("sipherd:lock_timeouts")) == (False, 1)
 
 
 def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
-    hands = TrackerPair(tmp_path, replicated=True)
-    store, call = hands.other.store, hands.one.create(invite(cseq=7), b"s:1")
+    trackers = TrackerPair(tmp_path, replicated=True)
+    store, call = trackers.other.store, trackers.one.create(invite(cseq=7), b"s:1")
     waiting = partial(placeholder_dialog, store, b"call-1", b"a", b"b", False)
     assert not waiting(b"other").on_bye_response(2, 200)
     assert waiting(call.did).on_bye_response(2, 200)
-    (leg,) = hands.one.get_dialog(call.key).record().callees
+    (leg,) = trackers.one.get_dialog(call.key).record().callees
     assert (leg.tag, leg.cseq, leg.caller_cseq) == (b"b", 2, 7)
     assert store.remove_dialog_if_finished(call.key)
     waiting(call.did).on_bye_response(3, 200)
-    assert len(hands.one.get_dialog(call.key).encoded_record) == at.RECORD_HEADER_BYTES, (
+    assert len(trackers.one.get_dialog(call.key).encoded_record) == at.RECORD_HEADER_BYTES, (
         "a tombstone is not revived"
     )
-    answers = [response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)]
-    assert [hands.other.match_dialog(parse(each)) is None for each in answers] == [True, False]
+    responses = [
+        response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)
+    ]
+    assert [trackers.other.match_dialog(parse(each)) is None for each in responses] == [True, False]
 
 
-def test_bye_waits_30_seconds_for_replicated_record(hands):
-    store = hands.one.store
+def test_bye_waits_30_seconds_for_replicated_record(trackers):
+    store = trackers.one.store
     assert not placeholder_dialog(store, b"call-1", b"a", b"b").on_bye_response(2, 200)
     for after_ms, waiting in ((29_999, 1), (30_000, 0)):
         store.set_time(WALL_MS + after_ms)
@@ -518,16 +525,16 @@ def test_bye_waits_30_seconds_for_replicated_record(hands):
         assert len(store.changes_awaiting_replication) == waiting
 
 
-def test_evicted_callee_leg_is_not_recreated(hands):
-    call = hands.confirmed()
-    found = hands.other.match_dialog(in_dialog_request(b"INFO", 2))
+def test_evicted_callee_leg_is_not_recreated(trackers):
+    call = trackers.confirmed()
+    matched = trackers.other.match_dialog(in_dialog_request(b"INFO", 2))
     assert call.edit_record(lambda record: not setattr(record.callees[0], "tag", b"c"))
-    found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
-    assert hands.one.get_dialog(call.key).encoded_record == call.encoded_record
+    matched.on_in_dialog_request(in_dialog_request(b"INFO", 2))
+    assert trackers.one.get_dialog(call.key).encoded_record == call.encoded_record
 
 
-def test_deferred_changes_stop_at_first_one_deferred_again(hands):
-    store, tried = hands.one.store, []
+def test_deferred_changes_stop_at_first_one_deferred_again(trackers):
+    store, tried = trackers.one.store, []
 
     def change(name: str) -> None:
         tried.append(name)
@@ -541,8 +548,8 @@ def test_deferred_changes_stop_at_first_one_deferred_again(hands):
         assert "".join(tried) == names
 
 
-def test_oldest_deferred_changes_are_dropped_when_queue_is_full(hands):
-    store = hands.one.store
+def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
+    store = trackers.one.store
     for number in range(MAX_QUEUED_COMMIT_RETRIES + 1):
         store.queue_retry(partial(int, number)), store.retry_until_replicated(partial(int, number))
     assert [
@@ -560,17 +567,17 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
     """Otherwise long-lived entries would keep the sweep from reaching later ones."""
     for name in ("PROFILE_MEMBER_BATCH_SIZE", "PROFILE_GROUP_BATCH_SIZE", "TOMBSTONE_BATCH_SIZE"):
         monkeypatch.setattr(f"proxy.dialog.sweep.{name}", 4)
-    hands = TrackerPair(tmp_path, replicated=True)
-    sweep, store = DialogSweep(hands.one), hands.one.store
+    trackers = TrackerPair(tmp_path, replicated=True)
+    sweep, store = DialogSweep(trackers.one), trackers.one.store
     for number in range(40):
-        call = hands.create(number)
+        call = trackers.create(number)
         assert call.join_profile(b"caller", b"%d" % number, 0)
         if number % 2:  # its worker crashes before the call leaves the profile
             assert call.edit_record(
                 lambda record: not setattr(record, "state", DialogState.DELETED)
             )
             assert store.remove_dialog_if_finished(call.key)
-    hands.members.store_peer_count(
+    trackers.members.store_peer_count(
         b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000
     )
     store.set_time(WALL_MS + 6_000)
@@ -578,102 +585,104 @@ def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
         (sweep.remove_stale_profile_members(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)
     ]
     assert [*map(sum, zip(*removed, strict=True))] == [20, 20]
-    assert not hands.members.has_profile_entry(b"caller\0elsewhere"), "the peer's count has expired"
+    assert not trackers.members.has_profile_entry(b"caller\0elsewhere"), (
+        "the peer's count has expired"
+    )
 
 
-def test_sweep_yields_between_batches_of_calls(hands):
+def test_sweep_yields_between_batches_of_calls(trackers):
     class Breathing(DialogSweep):
         def on_batch_done(self) -> None:
-            left.append(hands.table.count)
+            left.append(trackers.table.count)
 
     left: list[int] = []
     for number in range(100):
-        assert hands.create(number).on_failure(486)
-    hands.other.store.set_time(WALL_MS + 60_000)
-    assert Breathing(hands.other).process_due_dialogs() == 100
+        assert trackers.create(number).on_failure(486)
+    trackers.other.store.set_time(WALL_MS + 60_000)
+    assert Breathing(trackers.other).process_due_dialogs() == 100
     assert (0 < left[0] < 100, left[-1]) == (True, 0)
 
 
-def test_full_table_is_not_counted_as_lock_timeout(hands):
-    calls = [hands.one.create(invite(number), b"s:1") for number in range(2_000)]
+def test_full_table_is_not_counted_as_lock_timeout(trackers):
+    calls = [trackers.one.create(invite(number), b"s:1") for number in range(2_000)]
     assert None in calls
-    assert hands.count("sipherd:dialogs_untracked") == calls.count(None)
-    assert hands.count("sipherd:dialog_commits_refused") == calls.count(None)
-    assert hands.count("sipherd:lock_timeouts") == 0
+    assert trackers.count("sipherd:dialogs_untracked") == calls.count(None)
+    assert trackers.count("sipherd:dialog_commits_refused") == calls.count(None)
+    assert trackers.count("sipherd:lock_timeouts") == 0
     ended = calls[0]
     assert ended.on_failure(486)
-    assert hands.one.create(invite(0, cseq=2, branch=b"z9hG4bKnew"), b"s:1") is None
-    assert hands.one.get_dialog(ended.key).did == ended.did, (
+    assert trackers.one.create(invite(0, cseq=2, branch=b"z9hG4bKnew"), b"s:1") is None
+    assert trackers.one.get_dialog(ended.key).did == ended.did, (
         "the ended dialog is kept until it has been written"
     )
 
 
-def test_removed_record_rejects_changes(hands):
-    dialog = hands.confirmed()
-    hands.one.store.remove_record(dialog.key, dialog.commit_stamp)
+def test_removed_record_rejects_changes(trackers):
+    dialog = trackers.confirmed()
+    trackers.one.store.remove_record(dialog.key, dialog.commit_stamp)
     assert not dialog.set_variable(b"a", b"b")
     assert not dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert not dialog.join_profile(b"all", b"", 0)
-    assert hands.members.member_count(b"all\0", 0) == 0
-    assert hands.table.count == 0
+    assert trackers.members.member_count(b"all\0", 0) == 0
+    assert trackers.table.count == 0
 
 
-def test_stale_dialog_handle_does_not_change_replacement_call(hands):
-    dialog = hands.create()
-    hands.one.store.remove_record(dialog.key, dialog.commit_stamp)
-    other = hands.create()
+def test_stale_dialog_handle_does_not_change_replacement_call(trackers):
+    dialog = trackers.create()
+    trackers.one.store.remove_record(dialog.key, dialog.commit_stamp)
+    other = trackers.create()
     assert not dialog.set_variable(b"a", b"b")
-    assert hands.one.get_dialog(other.key).encoded_record == other.encoded_record
+    assert trackers.one.get_dialog(other.key).encoded_record == other.encoded_record
 
 
-@pytest.mark.parametrize(("of", "to"), [(b"a", b"b"), (b"b", b"a")])
-def test_target_refresh_updates_both_parties(hands, of, to):
-    hands.confirmed()
-    found = hands.one.match_dialog(in_dialog_request(b"INFO", 2, of, to))
+@pytest.mark.parametrize(("from_tag", "to"), [(b"a", b"b"), (b"b", b"a")])
+def test_target_refresh_updates_both_parties(trackers, from_tag, to):
+    trackers.confirmed()
+    matched = trackers.one.match_dialog(in_dialog_request(b"INFO", 2, from_tag, to))
 
-    def places() -> dict[bytes, tuple[bytes, bytes]]:
-        record = found.record()
+    def targets() -> dict[bytes, tuple[bytes, bytes]]:
+        record = matched.record()
         return {
             side.tag: (side.contact, side.real_address) for side in (record.caller, *record.callees)
         }
 
-    found.on_target_refresh(b"sip:own", b"own:1", b"sip:other", b"other:1")
-    assert places() == {of: (b"sip:own", b"own:1"), to: (b"sip:other", b"other:1")}
-    found.on_target_refresh(b"sip:own", b"", b"", b"other:2")
-    assert places() == {of: (b"sip:own", b""), to: (b"sip:other", b"other:1")}
+    matched.on_target_refresh(b"sip:own", b"own:1", b"sip:other", b"other:1")
+    assert targets() == {from_tag: (b"sip:own", b"own:1"), to: (b"sip:other", b"other:1")}
+    matched.on_target_refresh(b"sip:own", b"", b"", b"other:2")
+    assert targets() == {from_tag: (b"sip:own", b""), to: (b"sip:other", b"other:1")}
 
 
-def test_dialog_is_found_from_either_direction(hands):
-    hands.confirmed()
-    caller = hands.other.match_dialog(in_dialog_request(b"INFO", 2))
-    callee = hands.other.match_dialog(in_dialog_request(b"INFO", 7, b"b", b"a"))
+def test_dialog_is_found_from_either_direction(trackers):
+    trackers.confirmed()
+    caller = trackers.other.match_dialog(in_dialog_request(b"INFO", 2))
+    callee = trackers.other.match_dialog(in_dialog_request(b"INFO", 7, b"b", b"a"))
     assert (caller.from_caller, callee.from_caller) == (True, False)
     for number in (70_002, 70_001, 9_000):
         caller.on_in_dialog_request(in_dialog_request(b"INFO", number))
         callee.on_in_dialog_request(in_dialog_request(b"INFO", number + 5, b"b", b"a"))
     leg = callee.record().callees[0]
     assert (leg.caller_cseq, leg.cseq) == (70_002, 70_007), "the highest CSeq of each side"
-    assert hands.other.match_dialog(in_dialog_request(b"INFO", 2, b"a", b"c")) is None
-    assert hands.other.match_dialog(in_dialog_request(b"INFO", 2, b"c", b"a")) is None
+    assert trackers.other.match_dialog(in_dialog_request(b"INFO", 2, b"a", b"c")) is None
+    assert trackers.other.match_dialog(in_dialog_request(b"INFO", 2, b"c", b"a")) is None
     assert caller.edit_record(lambda record: not setattr(record.callees[0], "tag", b""))
-    assert hands.other.match_dialog(invite()) is None, (
+    assert trackers.other.match_dialog(invite()) is None, (
         "a request without a To tag does not match a callee without a tag"
     )
     answer = parse(response(200, b"c").data.replace(b"INVITE", b"BYE"))
-    assert hands.other.match_dialog(answer) is None, (
+    assert trackers.other.match_dialog(answer) is None, (
         "there is no peer that could replicate the dialog"
     )
 
 
-def test_new_invite_cannot_replace_established_call(hands):
-    dialog = hands.confirmed()
+def test_new_invite_cannot_replace_established_call(trackers):
+    dialog = trackers.confirmed()
     for cseq in (5, 4):
-        other = hands.other.create(invite(cseq=cseq), b"s:1")
+        other = trackers.other.create(invite(cseq=cseq), b"s:1")
         assert other.did != dialog.did
-        assert hands.other.match_dialog(in_dialog_request(b"INFO", 2), other.did) is None
-    found = hands.other.match_dialog(in_dialog_request(b"INFO", 2), dialog.did)
-    assert found.state == DialogState.CONFIRMED_NA
-    assert hands.count("sipherd:dialogs_untracked") == 0
+        assert trackers.other.match_dialog(in_dialog_request(b"INFO", 2), other.did) is None
+    matched = trackers.other.match_dialog(in_dialog_request(b"INFO", 2), dialog.did)
+    assert matched.state == DialogState.CONFIRMED_NA
+    assert trackers.count("sipherd:dialogs_untracked") == 0
 
 
 @pytest.mark.parametrize(
@@ -684,71 +693,71 @@ def test_new_invite_cannot_replace_established_call(hands):
         (b"1", b"2", True),  # RFC 2543 has no unique branch parameter
     ],
 )
-def test_retransmitted_invite_maps_to_same_dialog(hands, first, second, is_same):
-    dialog = hands.one.create(invite(branch=first), b"s:1")
-    again = hands.other.create(invite(branch=second), b"s:1")
+def test_retransmitted_invite_maps_to_same_dialog(trackers, first, second, is_same):
+    dialog = trackers.one.create(invite(branch=first), b"s:1")
+    again = trackers.other.create(invite(branch=second), b"s:1")
     assert (again.did == dialog.did) == is_same
-    assert hands.count("dialog:processed_dialogs") == 2 - is_same
+    assert trackers.count("dialog:processed_dialogs") == 2 - is_same
 
 
 @pytest.mark.parametrize(("flags", "is_same"), [(0, True), (at.FLAG_CDR_WRITE_STARTED, False)])
-def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(hands, flags, is_same):
+def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(trackers, flags, is_same):
     """A new ID is used if the CDR is already being written."""
-    dialog = hands.create()
+    dialog = trackers.create()
     assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, flags)
-    hands.other.store.set_time(WALL_MS + 5_000)
-    again = hands.other.create(invite(), b"s:1")
+    trackers.other.store.set_time(WALL_MS + 5_000)
+    again = trackers.other.create(invite(), b"s:1")
     assert (again.did == dialog.did, again.state) == (is_same, DialogState.UNCONFIRMED)
     assert (again.record().created_ms == dialog.record().created_ms) == is_same
 
 
-def test_invite_arriving_after_its_cancel_is_not_forwarded(hands):
-    dialog = hands.create()
-    for tracker in (hands.one, hands.other):
+def test_invite_arriving_after_its_cancel_is_not_forwarded(trackers):
+    dialog = trackers.create()
+    for tracker in (trackers.one, trackers.other):
         tracker.store.set_time(WALL_MS + 60_000)  # regardless of how long it rang
     dialog.cancelled = True
     assert dialog.on_failure(487)
     with pytest.raises(PolicyAborted):
-        hands.other.create(invite(), b"s:1")
+        trackers.other.create(invite(), b"s:1")
 
 
 @pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.FLAG_HAS_BRIDGE_STATE)])
-def test_next_cseq_or_locally_generated_invite_is_not_treated_as_late(hands, cseq, flags):
-    dialog = hands.create()
+def test_next_cseq_or_locally_generated_invite_is_not_treated_as_late(trackers, cseq, flags):
+    dialog = trackers.create()
     dialog.cancelled = True
     assert dialog.on_failure(487)
-    assert hands.other.create(invite(cseq=cseq), b"s:1", flags).is_live
+    assert trackers.other.create(invite(cseq=cseq), b"s:1", flags).is_live
 
 
 @pytest.mark.parametrize("has_hung_up", [False, True])
-def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(hands, has_hung_up):
-    dialog = hands.confirmed()
-    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
-    found.on_ack()
+def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(trackers, has_hung_up):
+    dialog = trackers.confirmed()
+    matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
+    matched.on_ack()
     if has_hung_up:
-        found.on_bye_response(2, 200)
-    hands.other.store.set_time(WALL_MS + 31_999)
+        matched.on_bye_response(2, 200)
+    trackers.other.store.set_time(WALL_MS + 31_999)
     with pytest.raises(PolicyAborted):
-        hands.other.create(invite(), b"s:1")
-    hands.other.store.set_time(WALL_MS + 32_000)
-    beside = hands.other.create(invite(), b"s:1")
-    assert beside.did != dialog.did
-    for did in (dialog.did, beside.did):
-        answering = hands.one.match_invite(response(180), b"z9hG4bKx", did)
+        trackers.other.create(invite(), b"s:1")
+    trackers.other.store.set_time(WALL_MS + 32_000)
+    other_dialog = trackers.other.create(invite(), b"s:1")
+    assert other_dialog.did != dialog.did
+    for did in (dialog.did, other_dialog.did):
+        answering = trackers.one.match_invite(response(180), b"z9hG4bKx", did)
         assert answering.did == did
-    assert hands.one.match_invite(response(180, cseq=2), b"z9hG4bKx", beside.did) is None
-    assert hands.one.match_invite(response(180), b"z9hG4bKother") is None
-    first = hands.one.get_dialog(dialog.key)
-    assert hands.one.store.remove_record(first.key, first.commit_stamp), (
+    assert trackers.one.match_invite(response(180, cseq=2), b"z9hG4bKx", other_dialog.did) is None
+    assert trackers.one.match_invite(response(180), b"z9hG4bKother") is None
+    first = trackers.one.get_dialog(dialog.key)
+    assert trackers.one.store.remove_record(first.key, first.commit_stamp), (
         "the other dialog outlives this one"
     )
-    (did,) = {dialog.did, beside.did} - {first.did}
-    hands.one.match_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
-    assert hands.one.match_dialog(in_dialog_request(b"INFO", 2), did).did == did
+    (did,) = {dialog.did, other_dialog.did} - {first.did}
+    trackers.one.match_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
+    assert trackers.one.match_dialog(in_dialog_request(b"INFO", 2), did).did == did
 
 
-def test_setup_timeout_is_extended_while_invite_is_being_processed(hands):
-    dialog, store = hands.create(), hands.one.store
+def test_setup_timeout_is_extended_while_invite_is_being_processed(trackers):
+    dialog, store = trackers.create(), trackers.one.store
     first = dialog.record()
     assert first.next_check_at == WALL_MS // 1_000 + store.rules.setup_timeout_s
     # not extended on every call
@@ -765,10 +774,10 @@ def test_setup_timeout_is_extended_while_invite_is_being_processed(hands):
     assert dialog.record().next_check_at == store.wall + 60
 
 
-@pytest.mark.parametrize(("reached", "kept"), [(b"d:8", b"d:8"), (b"", b"192.0.2.7:1")])
-def test_each_response_updates_callee_address(hands, reached, kept):
+@pytest.mark.parametrize(("source", "expected"), [(b"d:8", b"d:8"), (b"", b"192.0.2.7:1")])
+def test_each_response_updates_callee_address(trackers, source, expected):
     """Fields that the response does not provide keep their values."""
-    dialog = hands.create()
+    dialog = trackers.create()
     where = b"s:2", b"192.0.2.2:5060"
     dialog.on_provisional(
         response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_FLAG_NOT_REGISTERED_PHONE
@@ -784,11 +793,13 @@ def test_each_response_updates_callee_address(hands, reached, kept):
     )
     leg.destination, leg.real_address = b"192.0.2.2:5060", b"192.0.2.7:1"
     assert dialog.record().callees == [leg]
-    ours = b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
-    answer = response(200, routes=ours % dialog.did)
-    answer = parse(answer.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
-    dialog.on_answer(answer, *where, b"sip:there", reached, at.LEG_FLAG_STORE_SDP)
-    leg.contact, leg.route_set, leg.real_address = b"sip:there", b"<sip:p1;lr>", kept
+    record_routes = (
+        b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
+    )
+    reply = response(200, routes=record_routes % dialog.did)
+    reply = parse(reply.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
+    dialog.on_answer(reply, *where, b"sip:there", source, at.LEG_FLAG_STORE_SDP)
+    leg.contact, leg.route_set, leg.real_address = b"sip:there", b"<sip:p1;lr>", expected
     leg.flags, leg.sdp = leg.flags | at.LEG_FLAG_STORE_SDP, b"v=0"
     leg.state, leg.answered_at_ms = DialogState.CONFIRMED_NA, WALL_MS
     assert dialog.record().callees == [leg]
@@ -798,21 +809,25 @@ MULTIPART_BODY = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
 
 
 @pytest.mark.parametrize(
-    ("kind", "body", "kept"),
+    ("kind", "body", "stored_bytes"),
     [
         (b"application/sdp", b"v=0" + b" " * 4_093, 4_096),
         (b"application/sdp", b"v=0" + b" " * 4_094, 0),
-        (b"multipart/mixed;boundary=x", MULTIPART_BODY, 3),  # as sent by carriers that encapsulate ISUP
+        (
+            b"multipart/mixed;boundary=x",
+            MULTIPART_BODY,
+            3,
+        ),  # as sent by carriers that encapsulate ISUP
     ],
 )
-def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, kept):
+def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, stored_bytes):
     lines = b"\r\nContent-Type: %b\r\nContent-Length: %d\r\n\r\n" % (kind, len(body))
     message = parse(response(200).data.replace(b"\r\n\r\n", lines) + body)
-    assert len(storable_sdp(message)) == kept
+    assert len(storable_sdp(message)) == stored_bytes
 
 
-def test_callee_that_declined_can_ring_again(hands):
-    dialog = hands.create()
+def test_callee_that_declined_can_ring_again(trackers):
+    dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.edit_record(partial(end_early_legs, tag=b"b", phone=(b"", b""), now_ms=WALL_MS))
     assert not dialog.edit_record(
@@ -822,31 +837,31 @@ def test_callee_that_declined_can_ring_again(hands):
     assert [leg.state for leg in dialog.record().callees] == [DialogState.EARLY]
 
 
-def test_provisional_response_without_to_tag_creates_no_leg(hands):
+def test_provisional_response_without_to_tag_creates_no_leg(trackers):
     """RFC 2543 allows a provisional response without a To tag."""
-    dialog = hands.create()
+    dialog = trackers.create()
     ringing = parse(response(180).data.replace(b";tag=b\r\n", b"\r\n"))
     dialog.on_provisional(ringing, b"s:2", b"192.0.2.2:5060")
     assert (dialog.state, dialog.record().callees) == (DialogState.EARLY, [])
 
 
-def test_race_between_2xx_and_cancel_is_flagged(hands):
-    dialog = hands.create()
+def test_race_between_2xx_and_cancel_is_flagged(trackers):
+    dialog = trackers.create()
     dialog.cancelled = True
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.record().flags == at.FLAG_CANCEL_CROSSED_2XX | at.FLAG_CANCELLED
-    hands.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
+    trackers.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
     with pytest.raises(PolicyAborted):
-        hands.other.create(invite(), b"s:1")
-    other = hands.create(2)
+        trackers.other.create(invite(), b"s:1")
+    other = trackers.create(2)
     other.cancelled = True
     assert other.on_failure(487)
     record = other.record()
     assert (record.flags, record.end_reason) == (at.FLAG_CANCELLED, EndReason.CANCELLED)
 
 
-def test_2xx_is_tracked_when_early_legs_exceed_limit(hands):
-    dialog = hands.create()
+def test_2xx_is_tracked_when_early_legs_exceed_limit(trackers):
+    dialog = trackers.create()
     for number in range(19):
         dialog.on_provisional(
             response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060", b"sip:rings"
@@ -863,47 +878,51 @@ def test_2xx_is_tracked_when_early_legs_exceed_limit(hands):
     )
     assert dialog.record().callees[-1] == leg
     assert dialog.state == DialogState.CONFIRMED_NA
-    found = hands.other.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"b99"))
-    assert found.on_bye_response(2, 200)
+    matched = trackers.other.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"b99"))
+    assert matched.on_bye_response(2, 200)
 
 
-def test_2xx_responses_beyond_leg_limit_are_not_tracked(hands):
-    dialog = hands.create()
+def test_2xx_responses_beyond_leg_limit_are_not_tracked(trackers):
+    dialog = trackers.create()
     dialog.on_provisional(response(180, b"rings"), b"s:2", b"192.0.2.2:5060")
     for number in (*range(1, 16), 0, 17, 18):  # a leg that is only ringing is evicted
         dialog.on_answer(response(200, b"b%d" % number), b"s:2", b"192.0.2.2:5060")
     assert [leg.tag for leg in dialog.record().callees] == [b"b%d" % n for n in range(16)]
 
 
-def test_callee_route_set_contains_only_downstream_hops(hands):
-    dialog = hands.create()
-    ours = b"<sip:192.0.2.100;lr;did=%b;k=0>" % dialog.did
-    routes = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\nRecord-Route: %b\r\n" % ours
+def test_callee_route_set_contains_only_downstream_hops(trackers):
+    dialog = trackers.create()
+    our_route = b"<sip:192.0.2.100;lr;did=%b;k=0>" % dialog.did
+    routes = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\nRecord-Route: %b\r\n" % our_route
     routes += b"Record-Route: <sip:before;lr>\r\n"
     longest, two = b"<sip:%b;lr>" % (b"p" * 2_039), b"Record-Route: %b\r\nRecord-Route: %b\r\n"
     others = two % (b"<sip:p1;lr>", b"<sip:before;lr>")
-    cases = routes, others, two % (longest, ours), two % (longest + b";", ours)
+    cases = routes, others, two % (longest, our_route), two % (longest + b";", our_route)
     for tag, each in zip((b"b", b"c", b"d", b"e"), cases, strict=True):
         dialog.on_answer(response(200, tag, routes=each), b"s:2", b"192.0.2.2:5060")
-    found = [leg.route_set for leg in dialog.record().callees]
-    assert found == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], (
+    route_sets = [leg.route_set for leg in dialog.record().callees]
+    assert route_sets == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], (
         "an overlong route set is not stored"
     )
 
 
 @pytest.mark.parametrize("text", [b";did=%(other)b", b";not=%(did)b"])
-def test_record_route_of_another_sipherd_is_not_mistaken_for_own(hands, text):
-    dialog = hands.create()
+def test_record_route_of_another_sipherd_is_not_mistaken_for_own(trackers, text):
+    dialog = trackers.create()
     text %= {b"did": dialog.did, b"other": b"x" * len(dialog.did)}
-    theirs, ours = (b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did))
-    dialog.on_answer(response(200, routes=b"Record-Route: %b, %b\r\n" % (theirs, ours)), b"s", b"d")
-    assert dialog.record().callees[0].route_set == theirs
+    other_route, our_route = (
+        b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did)
+    )
+    dialog.on_answer(
+        response(200, routes=b"Record-Route: %b, %b\r\n" % (other_route, our_route)), b"s", b"d"
+    )
+    assert dialog.record().callees[0].route_set == other_route
 
 
 @pytest.mark.parametrize("contact", [b"*", b"<nonsense", b"<sip:>", b"<sip:%b@h>" % (b"x" * 600)])
-def test_unusable_contact_is_not_stored(hands, contact):
-    made = hands.one.create(invite(contact=contact), b"s:1")
-    assert made.record().caller.contact == b""
+def test_unusable_contact_is_not_stored(trackers, contact):
+    dialog = trackers.one.create(invite(contact=contact), b"s:1")
+    assert dialog.record().caller.contact == b""
 
 
 TARGET = b"sip:b@192.0.2.2"
@@ -911,7 +930,7 @@ ROUTES = [b"<sip:p1;lr>", b"<sip:p2;lr>"]
 
 
 @pytest.mark.parametrize(
-    ("target", "routes", "found"),
+    ("target", "routes", "expected"),
     [
         (TARGET, ROUTES, Validity.VALID),
         (TARGET + b";x", [b"<sip:p1;x>", b"<sip:p2>;y"], Validity.VALID),
@@ -926,22 +945,22 @@ ROUTES = [b"<sip:p1;lr>", b"<sip:p2;lr>"]
         (TARGET, [], Validity.BAD_ROUTES),
     ],
 )
-def test_validate_checks_remote_target_and_route_set(hands, target, routes, found):
-    dialog = hands.create()
+def test_validate_checks_remote_target_and_route_set(trackers, target, routes, expected):
+    dialog = trackers.create()
     assert (
         validate_in_dialog_request(dialog, in_dialog_request(b"INFO", 2), TARGET, [])
         == Validity.NO_DIALOG
     )
-    ours = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
-    dialog.on_answer(response(200, routes=ours % dialog.did), b"s:2", b"192.0.2.2:5060")
+    record_route = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
+    dialog.on_answer(response(200, routes=record_route % dialog.did), b"s:2", b"192.0.2.2:5060")
     request = in_dialog_request(b"INFO", 2)
-    inside = hands.one.match_dialog(request)
+    inside = trackers.one.match_dialog(request)
     assert inside is not None
-    assert validate_in_dialog_request(inside, request, target, routes) == found
+    assert validate_in_dialog_request(inside, request, target, routes) == expected
 
 
 @pytest.mark.parametrize(
-    ("method", "number", "tags", "found"),
+    ("method", "number", "tags", "expected"),
     [
         (b"INFO", 5, (b"a", b"b"), Validity.VALID),
         (b"INFO", 4, (b"a", b"b"), Validity.BAD_CSEQ),
@@ -950,39 +969,42 @@ def test_validate_checks_remote_target_and_route_set(hands, target, routes, foun
         (b"ACK", 1, (b"a", b"b"), Validity.VALID),  # late ACK for the initial INVITE
     ],
 )
-def test_validate_requires_increasing_cseq_except_for_ack(hands, method, number, tags, found):
-    hands.confirmed()
+def test_validate_requires_increasing_cseq_except_for_ack(trackers, method, number, tags, expected):
+    trackers.confirmed()
     earlier = in_dialog_request(b"INFO", 5)
-    hands.one.match_dialog(earlier).on_in_dialog_request(earlier)
+    trackers.one.match_dialog(earlier).on_in_dialog_request(earlier)
     request = in_dialog_request(method, number, *tags)
     target = TARGET if tags[0] == b"a" else b"sip:a@192.0.2.1"
-    assert validate_in_dialog_request(hands.one.match_dialog(request), request, target, []) == found
+    assert (
+        validate_in_dialog_request(trackers.one.match_dialog(request), request, target, [])
+        == expected
+    )
 
 
-def test_validate_accepts_any_target_if_party_sent_no_contact(hands):
-    dialog = hands.one.create(invite(contact=b"*"), b"s:1")
+def test_validate_accepts_any_target_if_party_sent_no_contact(trackers):
+    dialog = trackers.one.create(invite(contact=b"*"), b"s:1")
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     request = in_dialog_request(b"INFO", 1, b"b", b"a")
     assert (
-        validate_in_dialog_request(hands.one.match_dialog(request), request, TARGET, [])
+        validate_in_dialog_request(trackers.one.match_dialog(request), request, TARGET, [])
         == Validity.VALID
     )
 
 
-def test_dialog_variables_are_size_limited(hands):
-    dialog = hands.create()
+def test_dialog_variables_are_size_limited(trackers):
+    dialog = trackers.create()
     assert not dialog.set_variable(b"a", b"x" * 4_096)
     assert dialog.set_variable(b"a", b"x" * 4_095)
     assert not dialog.set_variable(b"b", b"x" * 100)
-    other = hands.create(2)
+    other = trackers.create(2)
     assert not other.set_variable(b"n" * 256, b"")
     assert not other.set_variable(b"n" * 200, b"x" * 4_000), "names count towards the size limit"
     assert dialog.set_variable(b"a", b"")
     assert dialog.set_variable(b"b", b"x" * 100)
 
 
-def test_many_small_variables_keep_record_acceptable_to_peers(hands):
-    dialog = hands.create()
+def test_many_small_variables_keep_record_acceptable_to_peers(trackers):
+    dialog = trackers.create()
     assert all(dialog.set_variable(b"%03d" % number, b"") for number in range(255))
     assert dialog.set_variable(b"000", b"x" * (4_096 - 255 * 3))
     assert dialog.set_variable(b"000", b"x" * (4_096 - 256 * 3))
@@ -990,17 +1012,17 @@ def test_many_small_variables_keep_record_acceptable_to_peers(hands):
     assert is_valid_dialog_record(dialog.encoded_record)
 
 
-def test_oversized_rewritten_uri_is_not_stored(hands):
-    dialog, longest = hands.create(), b"x" * 512
+def test_oversized_rewritten_uri_is_not_stored(trackers):
+    dialog, longest = trackers.create(), b"x" * 512
     dialog.store_rewritten_uris(b"sip:c@h", longest, longest + b"x")
     record = dialog.record()
     names = record.caller.contact, record.mangled_from_uri, record.mangled_to_uri
     assert names == (b"sip:c@h", longest, b"")
 
 
-def test_dialogs_join_and_leave_profiles(hands):
-    dialogs = [hands.confirmed(number) for number in range(5)]
-    profiles = hands.one.store.profiles
+def test_dialogs_join_and_leave_profiles(trackers):
+    dialogs = [trackers.confirmed(number) for number in range(5)]
+    profiles = trackers.one.store.profiles
     assert [one.join_profile(b"caller", b"alice", 3) for one in dialogs] == [True] * 3 + [False] * 2
     assert dialogs[0].join_profile(b"caller", b"alice", 1), "it is already a member"
     assert all(one.join_profile(b"all", b"", 0) for one in dialogs)
@@ -1012,11 +1034,11 @@ def test_dialogs_join_and_leave_profiles(hands):
     )
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3)]
     assert len(profiles.local_dialog_ids(b"all", b"")) == 5
-    hands.members.store_peer_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
-    hands.members.store_peer_count(b"callers\0bob", 2, 1, 1, 9, 0)
+    trackers.members.store_peer_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
+    trackers.members.store_peer_count(b"callers\0bob", 2, 1, 1, 9, 0)
     assert profiles.count_dialogs(b"caller", None, 0) == 7
     assert profiles.dialog_counts_by_value(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
-    hands.members.store_peer_count(b"caller\0bob", 2, 1, 0, 9, 0)
+    trackers.members.store_peer_count(b"caller\0bob", 2, 1, 0, 9, 0)
     assert dialogs[0].leave_profile(b"caller", b"alice")
     assert not dialogs[0].leave_profile(b"caller", b"alice")
     assert is_valid_dialog_record(dialogs[0].encoded_record), "peers accept the record"
@@ -1030,20 +1052,20 @@ def test_dialogs_join_and_leave_profiles(hands):
 
 
 @pytest.mark.parametrize(("value", "is_in"), [(b"7", True), (b"one more", False)])
-def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(hands, value, is_in):
+def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(trackers, value, is_in):
     """A policy and a control command race. Peers reject a record with more profiles."""
-    dialog, mine = hands.create(), [(b"caller", b"%d" % number) for number in range(8)]
-    elsewhere = hands.other.get_dialog(dialog.key)
-    assert all(elsewhere.join_profile(*each, 0) for each in mine)
+    dialog, memberships = trackers.create(), [(b"caller", b"%d" % number) for number in range(8)]
+    elsewhere = trackers.other.get_dialog(dialog.key)
+    assert all(elsewhere.join_profile(*each, 0) for each in memberships)
     assert dialog.join_profile(b"caller", value, 0) == is_in
-    assert (dialog.profiles(), hands.one.store.profiles.count_dialogs(b"caller", None, 0)) == (
-        mine,
+    assert (dialog.profiles(), trackers.one.store.profiles.count_dialogs(b"caller", None, 0)) == (
+        memberships,
         8,
     )
 
 
-def test_invalid_profile_name_or_value_is_rejected(hands):
-    dialog = hands.create()
+def test_invalid_profile_name_or_value_is_rejected(trackers):
+    dialog = trackers.create()
     for name, value, reason in (
         (b"unknown", b"", "declares no profile unknown"),
         (b"caller", b"", "caller needs a value"),
@@ -1053,28 +1075,28 @@ def test_invalid_profile_name_or_value_is_rejected(hands):
         with pytest.raises(UnknownDialogProfile, match=reason):
             dialog.join_profile(name, value, 0)
     with pytest.raises(UnknownDialogProfile):
-        hands.one.store.profiles.dialog_counts_by_value(b"unknown", 0)
+        trackers.one.store.profiles.dialog_counts_by_value(b"unknown", 0)
     for value in (b"x" * 96, *(b"%d" % number for number in range(7))):
         assert dialog.join_profile(b"caller", value, 0)
     assert not dialog.join_profile(b"caller", b"one more", 0)
 
 
-def test_full_profile_table_is_counted_separately_from_profile_limit(hands):
-    dialog = hands.create()
+def test_full_profile_table_is_counted_separately_from_profile_limit(trackers):
+    dialog = trackers.create()
     assert dialog.join_profile(b"caller", b"alice", 1)
-    other = hands.create(2)
+    other = trackers.create(2)
     assert not other.join_profile(b"caller", b"alice", 1)
     with suppress(TableFull):
         for number in range(10_000):
-            hands.members.join(b"all\0%d" % number, number.to_bytes(16, "little"), 1, 0, 0)
+            trackers.members.join(b"all\0%d" % number, number.to_bytes(16, "little"), 1, 0, 0)
     assert not dialog.join_profile(b"all", b"", 0)
     counted = ("sipherd:profile_refusals", "sipherd:profiles_full")
-    assert [hands.count(name) for name in counted] == [1, 1]
+    assert [trackers.count(name) for name in counted] == [1, 1]
 
 
-def test_locked_profile_rejects_joins_and_is_cleaned_up_by_sweep(hands):
-    first, second, members = hands.confirmed(), hands.confirmed(2), hands.members
-    sweep, store = DialogSweep(hands.other), hands.other.store
+def test_locked_profile_rejects_joins_and_is_cleaned_up_by_sweep(trackers):
+    first, second, members = trackers.confirmed(), trackers.confirmed(2), trackers.members
+    sweep, store = DialogSweep(trackers.other), trackers.other.store
     assert first.join_profile(b"all", b"", 0)
     assert first.join_profile(b"caller", b"alice", 0)
     stripe_at = HEADER_BYTES + (members.hash_profile_key(b"all\0") & 255) * CACHE_LINE_BYTES
@@ -1085,152 +1107,156 @@ def test_locked_profile_rejects_joins_and_is_cleaned_up_by_sweep(hands):
     store.set_time(WALL_MS + 5_000)
     assert sweep.remove_stale_profile_members() == 0
     counted = ("lock_timeouts", "profile_refusals", "profiles_full", "dialog_commits_refused")
-    assert [hands.count("sipherd:" + name) for name in counted] == [3, 0, 0, 0]
+    assert [trackers.count("sipherd:" + name) for name in counted] == [3, 0, 0, 0]
     members.arena.unlock(stripe_at)
     assert sum(sweep.remove_stale_profile_members() for _ in range(20)) == 1
     assert members.member_count(b"all\0", 0) == 0
 
 
-def test_dialog_revived_by_late_2xx_rejoins_its_profiles(hands):
-    dialog = hands.create()
+def test_dialog_revived_by_late_2xx_rejoins_its_profiles(trackers):
+    dialog = trackers.create()
     dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert dialog.join_profile(b"caller", b"alice", 0)
     assert dialog.join_profile(b"all", b"", 1)
     assert dialog.on_failure(408)
-    assert hands.members.member_count(b"all\0", 0) == 0
-    other = hands.create(2)
+    assert trackers.members.member_count(b"all\0", 0) == 0
+    other = trackers.create(2)
     assert other.join_profile(b"all", b"", 1)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert record.state == DialogState.CONFIRMED_NA
     assert (record.ended_ms, record.end_reason, record.end_code) == (0, EndReason.NONE, 200)
-    assert hands.members.member_count(b"all\0", 0) == 2, (
+    assert trackers.members.member_count(b"all\0", 0) == 2, (
         "both calls are counted, regardless of the limit"
     )
-    assert hands.members.member_count(b"caller\0alice", 0) == 1
+    assert trackers.members.member_count(b"caller\0alice", 0) == 1
 
 
-def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(hands):
-    dialog = hands.create()
+def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(trackers):
+    dialog = trackers.create()
     assert dialog.end(DialogEvent.INVITE_FAILED, EndReason.FAILED, 408, at.FLAG_CDR_WRITE_STARTED)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.state == DialogState.DELETED
 
 
-def test_expired_dialog_lifetime_is_counted(hands):
-    dialog, store = hands.confirmed(), hands.other.store
+def test_expired_dialog_lifetime_is_counted(trackers):
+    dialog, store = trackers.confirmed(), trackers.other.store
     assert dialog.record().next_check_at == WALL_MS // 1_000 + 60
     store.set_time(WALL_MS + store.rules.default_timeout * 1_000)
-    assert DialogSweep(hands.other).process_due_dialogs() == 1
+    assert DialogSweep(trackers.other).process_due_dialogs() == 1
     assert dialog.end(DialogEvent.LIFETIME_EXPIRED, EndReason.LIFETIME_TIMEOUT, 0) is False
-    found = hands.one.get_dialog(dialog.key)
-    assert found.record().end_reason == EndReason.LIFETIME_TIMEOUT
-    assert hands.count("dialog:expired_dialogs") == 1
-    assert hands.count("dialog:failed_dialogs") == 0
+    expired = trackers.one.get_dialog(dialog.key)
+    assert expired.record().end_reason == EndReason.LIFETIME_TIMEOUT
+    assert trackers.count("dialog:expired_dialogs") == 1
+    assert trackers.count("dialog:failed_dialogs") == 0
 
 
 @pytest.mark.parametrize("plan", [b"", TransferState(b"calling").encode()])
-def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(hands, plan):
-    call = hands.one.create(invite(), b"s:1", at.FLAG_HAS_BRIDGE_STATE)
+def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(trackers, plan):
+    call = trackers.one.create(invite(), b"s:1", at.FLAG_HAS_BRIDGE_STATE)
     assert call.edit_record(lambda record: not setattr(record, "transfer_state", plan))
-    hands.other.store.set_time(WALL_MS + 400_000)
-    assert DialogSweep(hands.other).process_due_dialogs() == 1
-    assert hands.one.get_dialog(call.key).is_live == bool(plan)
+    trackers.other.store.set_time(WALL_MS + 400_000)
+    assert DialogSweep(trackers.other).process_due_dialogs() == 1
+    assert trackers.one.get_dialog(call.key).is_live == bool(plan)
 
 
-def test_sweep_removes_profile_members_without_dialog(hands):
-    kept, lost = hands.create(1), hands.create(2)
-    for dialog in (kept, lost):
+def test_sweep_removes_profile_members_without_dialog(trackers):
+    live, lost = trackers.create(1), trackers.create(2)
+    for dialog in (live, lost):
         assert dialog.join_profile(b"all", b"", 0)
     # its worker crashed before leaving the profile
-    hands.one.store.remove_record(lost.key, lost.commit_stamp)
-    ended = hands.create(3)
+    trackers.one.store.remove_record(lost.key, lost.commit_stamp)
+    ended = trackers.create(3)
     assert ended.on_failure(486)
-    hash32 = hands.table.hash_key(ended.key)
-    assert hands.members.join(
+    hash32 = trackers.table.hash_key(ended.key)
+    assert trackers.members.join(
         b"all\0", read_dialog_id(ended.encoded_record), hash32, 0, WALL_MS // 1_000
     )
-    assert hands.one.create(invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1")  # the caller retries
-    over = hands.create(4)
+    assert trackers.one.create(
+        invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1"
+    )  # the caller retries
+    over = trackers.create(4)
     assert over.on_failure(486)
-    place = read_dialog_id(over.encoded_record), hands.table.hash_key(over.key)
-    assert hands.members.join(b"all\0", *place, 0, WALL_MS // 1_000)
-    sweep = DialogSweep(hands.other)
+    member = read_dialog_id(over.encoded_record), trackers.table.hash_key(over.key)
+    assert trackers.members.join(b"all\0", *member, 0, WALL_MS // 1_000)
+    sweep = DialogSweep(trackers.other)
     assert sweep.remove_stale_profile_members() == 0, "a member that has just joined is kept"
-    hands.other.store.set_time(WALL_MS + 6_000)
+    trackers.other.store.set_time(WALL_MS + 6_000)
     assert sweep.remove_stale_profile_members() == 3
-    assert hands.one.store.profiles.local_dialog_ids(b"all", b"") == [
-        read_dialog_id(kept.encoded_record)
+    assert trackers.one.store.profiles.local_dialog_ids(b"all", b"") == [
+        read_dialog_id(live.encoded_record)
     ]
-    assert hands.count("sipherd:profile_members_swept") == 3
+    assert trackers.count("sipherd:profile_members_swept") == 3
 
 
-def test_sweep_keeps_member_whose_dialog_shares_a_hash_bucket(hands):
-    assert all(hands.create(number).join_profile(b"all", b"", 0) for number in range(90))
-    hands.other.store.set_time(WALL_MS + 6_000)
-    assert DialogSweep(hands.other).remove_stale_profile_members() == 0
+def test_sweep_keeps_member_whose_dialog_shares_a_hash_bucket(trackers):
+    assert all(trackers.create(number).join_profile(b"all", b"", 0) for number in range(90))
+    trackers.other.store.set_time(WALL_MS + 6_000)
+    assert DialogSweep(trackers.other).remove_stale_profile_members() == 0
 
 
-def test_sweep_frees_member_slot_of_worker_that_crashed_during_join(hands):
-    arena, first = hands.members.arena, hands.members.member_slots_offset
+def test_sweep_frees_member_slot_of_worker_that_crashed_during_join(trackers):
+    arena, first = trackers.members.arena, trackers.members.member_slots_offset
     arena.put_u32(first, 1 << 31 | 1)  # claimed for the first group
-    assert DialogSweep(hands.other).remove_stale_profile_members() == 0
+    assert DialogSweep(trackers.other).remove_stale_profile_members() == 0
     assert arena.u32(first) == 0
 
 
-def test_corrupt_record_is_removed(hands):
-    hands.table.commit(b"x\0y", 0, b"nonsense", 1, 0)
-    assert hands.one.get_dialog(b"x\0y") is None
-    hands.table.commit(b"x\0z", 0, bytes([DialogState.DELETED]) * 9, 1, 0)
-    assert DialogSweep(hands.one).sweep_tombstones(1 << 62) == 0
-    DialogSweep(hands.one).process_due_dialogs()
-    assert hands.table.count == 0
-    assert hands.count("sipherd:corrupt_records") > 0
-    assert not hands.one.delete_record_if_corrupt(hands.create().key)
-    assert hands.table.count == 1
+def test_corrupt_record_is_removed(trackers):
+    trackers.table.commit(b"x\0y", 0, b"nonsense", 1, 0)
+    assert trackers.one.get_dialog(b"x\0y") is None
+    trackers.table.commit(b"x\0z", 0, bytes([DialogState.DELETED]) * 9, 1, 0)
+    assert DialogSweep(trackers.one).sweep_tombstones(1 << 62) == 0
+    DialogSweep(trackers.one).process_due_dialogs()
+    assert trackers.table.count == 0
+    assert trackers.count("sipherd:corrupt_records") > 0
+    assert not trackers.one.delete_record_if_corrupt(trackers.create().key)
+    assert trackers.table.count == 1
 
 
-def test_ended_dialog_is_removed_once_no_work_is_pending(hands):
-    store = hands.other.store
-    live, ended, asked = hands.create(1), hands.create(2), hands.confirmed(3)
+def test_ended_dialog_is_removed_once_no_work_is_pending(trackers):
+    store = trackers.other.store
+    live, ended, terminating = trackers.create(1), trackers.create(2), trackers.confirmed(3)
     ended.on_failure(486)
-    asked.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, layout.BYE_PENDING_FLAGS)
-    assert asked.record().next_check_at == WALL_MS // 1_000 + 3
-    assert [store.remove_dialog_if_finished(each.key) for each in (live, ended, asked)] == [
+    terminating.end(
+        DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, layout.BYE_PENDING_FLAGS
+    )
+    assert terminating.record().next_check_at == WALL_MS // 1_000 + 3
+    assert [store.remove_dialog_if_finished(each.key) for each in (live, ended, terminating)] == [
         False,
         True,
         False,
     ]
     assert not store.remove_dialog_if_finished(b"nobody")
-    gone = [hands.one.get_dialog(each.key) is None for each in (live, ended, asked)]
-    assert gone == [False, True, False]
+    is_removed = [trackers.one.get_dialog(each.key) is None for each in (live, ended, terminating)]
+    assert is_removed == [False, True, False]
 
 
 def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
-    hands = TrackerPair(tmp_path, replicated=True)
-    dialog, table = hands.create(), hands.table
+    trackers = TrackerPair(tmp_path, replicated=True)
+    dialog, table = trackers.create(), trackers.table
     assert dialog.on_failure(486)
     ahead = dialog.record()
     ahead.version += 1 << 40
     assert table.commit(dialog.key, dialog.commit_stamp, encode(ahead), ahead.next_check_at, 0)
-    assert hands.other.store.remove_dialog_if_finished(dialog.key)
-    left = hands.one.get_dialog(dialog.key)
+    assert trackers.other.store.remove_dialog_if_finished(dialog.key)
+    left = trackers.one.get_dialog(dialog.key)
     assert is_dialog_tombstone(left.encoded_record)
     assert left.record().version > ahead.version
-    anew = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
-    assert anew.record().version > left.record().version
+    successor = trackers.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
+    assert successor.record().version > left.record().version
 
 
-def test_contact_of_2xx_replaces_early_contact(hands):
+def test_contact_of_2xx_replaces_early_contact(trackers):
     """A malformed Contact is ignored."""
-    found = []
+    contacts = []
     for number, contact in enumerate((b"<sip:b@192.0.2.2>", b"<sip:b@192.0.2.22>", b"<sip:odd")):
-        dialog = hands.create(number)
+        dialog = trackers.create(number)
         dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
         answer = parse(response(200).data.replace(b"<sip:b@192.0.2.2>", contact))
         dialog.on_answer(answer, b"s:2", b"192.0.2.2:5060")
-        found.append(dialog.record().callees[0].contact)
-    assert found == [b"sip:b@192.0.2.2", b"sip:b@192.0.2.22", b"sip:b@192.0.2.2"]
+        contacts.append(dialog.record().callees[0].contact)
+    assert contacts == [b"sip:b@192.0.2.2", b"sip:b@192.0.2.22", b"sip:b@192.0.2.2"]
 
 
 @pytest.mark.parametrize(
@@ -1253,19 +1279,19 @@ def test_unchanged_remote_target_is_recognised(line, is_it):
     assert has_contact_uri(parse(data), b"sip:b@192.0.2.2") == is_it
 
 
-def test_gauges_track_dialog_states(hands):
-    dialogs = [hands.create(number) for number in range(20)]
-    assert hands.table.count_early_and_active() == (0, 0)
+def test_gauges_track_dialog_states(trackers):
+    dialogs = [trackers.create(number) for number in range(20)]
+    assert trackers.table.count_early_and_active() == (0, 0)
     for number, dialog in enumerate(dialogs):
         dialog.on_provisional(response(180, number=number), b"s", b"d")
-    assert hands.table.count_early_and_active() == (20, 0)
+    assert trackers.table.count_early_and_active() == (20, 0)
     for number, dialog in enumerate(dialogs[:15]):
         dialog.on_answer(response(200, number=number), b"s", b"d")
-    assert hands.table.count_early_and_active() == (5, 15)
+    assert trackers.table.count_early_and_active() == (5, 15)
     for dialog in dialogs:
         dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    assert hands.table.count_early_and_active() == (0, 0)
-    assert hands.count("dialog:failed_dialogs") == 5
+    assert trackers.table.count_early_and_active() == (0, 0)
+    assert trackers.count("dialog:failed_dialogs") == 5
 
 
 # -- The dialog state table is complete and matches OpenSIPS --------------------------------------
@@ -1354,7 +1380,10 @@ def test_missing_session_refresh_ends_call():
     record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
     record.session_timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
     record.next_check_at = next_check_time(record, T0, TIMER_SETTINGS)
-    assert (record.next_check_at, pings_due(record, record.next_check_at, TIMER_SETTINGS)) == (T0 + 60, [])
+    assert (record.next_check_at, pings_due(record, record.next_check_at, TIMER_SETTINGS)) == (
+        T0 + 60,
+        [],
+    )
     ends = [due_end_reason(record, T0 + seconds, TIMER_SETTINGS) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
     record.bridge_state = Bridge(b"to").encode()
@@ -1363,7 +1392,9 @@ def test_missing_session_refresh_ends_call():
         T0 + 300,
         EndReason.NONE,
     )
-    assert pings_due(record, record.next_check_at, TIMER_SETTINGS) == [DialogKeepalivePing(True, "UPDATE")]
+    assert pings_due(record, record.next_check_at, TIMER_SETTINGS) == [
+        DialogKeepalivePing(True, "UPDATE")
+    ]
 
 
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
@@ -1465,16 +1496,16 @@ def test_unacknowledged_call_is_due_at_ack_timeout():
 
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
-    hands = TrackerPair(
+    trackers = TrackerPair(
         tmp_path, timer_settings=DialogTimerSettings(options_ping_interval_s=17, delete_delay=9)
     )
-    dialog = hands.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER)
+    dialog = trackers.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER)
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
-    found.on_ack()
-    assert found.record().next_check_at == WALL_MS // 1_000 + 17
-    assert found.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    assert found.record().next_check_at == WALL_MS // 1_000 + 9
+    matched = trackers.one.match_dialog(in_dialog_request(b"ACK", 1))
+    matched.on_ack()
+    assert matched.record().next_check_at == WALL_MS // 1_000 + 17
+    assert matched.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+    assert matched.record().next_check_at == WALL_MS // 1_000 + 9
 
 
 @pytest.mark.parametrize("after", [0, 29, 31])
@@ -1504,8 +1535,8 @@ def test_requested_termination_is_due_immediately_in_any_state():
         assert due_end_reason(record, T0, TIMER_SETTINGS) == EndReason.FAILED
 
 
-def test_2xx_does_not_change_reason_of_requested_termination(hands):
-    dialog = hands.create()
+def test_2xx_does_not_change_reason_of_requested_termination(trackers):
+    dialog = trackers.create()
     assert dialog.edit_record(partial(mark_for_termination, now=T0))
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
@@ -1534,11 +1565,11 @@ def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
 
 
 def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
-    hands = TrackerPair(tmp_path, replicated=True)
-    sweep, store = DialogSweep(hands.one), hands.one.store
+    trackers = TrackerPair(tmp_path, replicated=True)
+    sweep, store = DialogSweep(trackers.one), trackers.one.store
     calls, crowded = [], []
     for number in range(90):
-        calls.append(hands.create(number))
+        calls.append(trackers.create(number))
         crowded.append(sweep.is_table_nearly_full)
     assert crowded.count(False) == 75
     for call in calls[:10]:
@@ -1549,13 +1580,13 @@ def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
     assert sweep.sweep_tombstones(1 << 62) == 4, "tombstones that every node has are removed"
     assert store.remove_dialog_if_finished(calls[4].key)
     store.set_time(WALL_MS + 3_000)
-    assert (sweep.sweep_tombstones(0), hands.table.count) == (1, 85)
-    assert hands.count("sipherd:dialogs_forgotten") == 1
+    assert (sweep.sweep_tombstones(0), trackers.table.count) == (1, 85)
+    assert trackers.count("sipherd:dialogs_forgotten") == 1
 
 
-def test_only_gateway_channels_are_divided_between_nodes(hands):
+def test_only_gateway_channels_are_divided_between_nodes(trackers):
     """An operator's profile with the same name as a built-in one keeps its declared behaviour."""
-    profiles = DialogProfiles(hands.members, ("user",), ("parked",), uses_gateway_quotas=True)
+    profiles = DialogProfiles(trackers.members, ("user",), ("parked",), uses_gateway_quotas=True)
     keys = [
         profiles.make_table_key(*each)
         for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))
@@ -1563,8 +1594,8 @@ def test_only_gateway_channels_are_divided_between_nodes(hands):
     assert [profiles.add_member(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 
 
-def test_profile_values_exclude_profile_with_longer_name(hands):
-    profiles = DialogProfiles(hands.members, ("user", "users"), ())
+def test_profile_values_exclude_profile_with_longer_name(trackers):
+    profiles = DialogProfiles(trackers.members, ("user", "users"), ())
     for name in (b"user", b"users"):
         assert profiles.add_member(profiles.make_table_key(name, b"of " + name), bytes(16), 1, 0, 0)
     assert profiles.dialog_counts_by_value(b"user", 0) == [(b"of user", 1)]

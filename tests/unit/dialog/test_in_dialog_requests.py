@@ -52,10 +52,10 @@ def call(**callee: bytes) -> DialogRecord:
 
 def build_request(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -> Message:
     callee = record.callees[0]
-    way = routing_to_party(record.caller if to_caller else callee)
+    routing = routing_to_party(record.caller if to_caller else callee)
     return parse(
         build_in_dialog_request(
-            record, callee, to_caller, method, 17, way, VIA, RequestContent(**content)
+            record, callee, to_caller, method, 17, routing, VIA, RequestContent(**content)
         )
     )
 
@@ -94,7 +94,9 @@ def test_each_party_gets_the_dialog_identifiers_it_knows(to_caller, names, conta
 
 
 def test_body_uses_given_content_type():
-    notify = build_request(call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag")
+    notify = build_request(
+        call(), True, "NOTIFY", body=b"SIP/2.0 200 OK", content_type=b"message/sipfrag"
+    )
     assert b"\r\nContent-Type: message/sipfrag\r\n" in notify.data
 
 
@@ -119,8 +121,8 @@ def test_loose_routing_keeps_remote_target_as_request_uri():
 
 def test_strict_router_becomes_request_uri():
     record = call(route_set=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
-    way = routing_to_party(record.callees[0])
-    assert (way.next_hop, way.socket) == (b"sip:p1.example.net", b"s:2")
+    routing = routing_to_party(record.callees[0])
+    assert (routing.next_hop, routing.socket) == (b"sip:p1.example.net", b"s:2")
     bye = build_request(record, False, "BYE")
     assert bye.request_uri == b"sip:p1.example.net"
     assert bye.values(ROUTE) == [b"<sip:p2.example.net;lr>", b"<sip:bob@192.0.2.2>"]

@@ -19,7 +19,7 @@ CONNECTED = f"{PUBLIC};transport=tcp;flow=7"
 
 
 @pytest.mark.parametrize(
-    ("contact", "told", "seen", "reached"),
+    ("contact", "previous", "seen", "expected"),
     [
         (b"sip:a@10.0.0.5", b"", PUBLIC, PUBLIC),
         (b"sip:a@10.0.0.5", b"sip:a@10.0.0.9", PUBLIC, PUBLIC),
@@ -28,7 +28,12 @@ CONNECTED = f"{PUBLIC};transport=tcp;flow=7"
         (b"sip:a@[fd00::1]", b"", PUBLIC, PUBLIC),
         (b"sip:a@[2001:db8::1]", b"", PUBLIC, ""),
         (b"sip:a@203.0.113.7:1024", b"sip:203.0.113.7:1024", PUBLIC, ""),
-        (b"sip:a@203.0.113.7", b"sip:203.0.113.7", PUBLIC, PUBLIC),  # the NAT has mapped another port
+        (
+            b"sip:a@203.0.113.7",
+            b"sip:203.0.113.7",
+            PUBLIC,
+            PUBLIC,
+        ),  # the NAT has mapped another port
         (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7:5062", PUBLIC, PUBLIC),
         # the phone uses another port for calls
         (b"sip:a@203.0.113.7:5062", b"sip:203.0.113.7", PUBLIC, ""),
@@ -45,12 +50,12 @@ CONNECTED = f"{PUBLIC};transport=tcp;flow=7"
         (b"nonsense", b"sip:198.51.100.7", PUBLIC, ""),
     ],
 )
-def test_reachable_address_of_contact(contact, told, seen, reached):
-    assert real_address_for_contact(contact, told, address(seen)) == reached.encode()
+def test_reachable_address_of_contact(contact, previous, seen, expected):
+    assert real_address_for_contact(contact, previous, address(seen)) == expected.encode()
 
 
 @pytest.mark.parametrize(
-    ("seen", "vias", "contact", "reached"),
+    ("seen", "vias", "contact", "expected"),
     [
         (PUBLIC, "192.168.1.7:5060;rport", "192.168.1.7:5060", PUBLIC),
         (PUBLIC, "203.0.113.7:5060;rport", "203.0.113.7", PUBLIC),
@@ -69,10 +74,10 @@ def test_reachable_address_of_contact(contact, told, seen, reached):
         (CONNECTED, "203.0.113.7:1024", "203.0.113.7:1024", CONNECTED),
     ],
 )
-def test_nat_of_sender_is_detected_from_via(seen, vias, contact, reached):
+def test_nat_of_sender_is_detected_from_via(seen, vias, contact, expected):
     message = request(vias=tuple(vias.split()), headers=f"Contact: <sip:a@{contact}>")
-    found = sender_real_address(f"sip:a@{contact}".encode(), message, address(seen))
-    assert found == caller_real_address(message, address(seen)) == reached.encode()
+    real_address = sender_real_address(f"sip:a@{contact}".encode(), message, address(seen))
+    assert real_address == caller_real_address(message, address(seen)) == expected.encode()
 
 
 @pytest.mark.parametrize("headers", ["", "Record-Route: <sip:p;lr>|Contact: <sip:a@192.168.1.7>"])

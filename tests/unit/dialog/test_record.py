@@ -160,27 +160,30 @@ def test_record_may_exceed_64_kib():
 
 def test_any_string_field_can_be_replaced_in_payload():
     """The result is compared with decoding, changing and re-encoding the record."""
-    draw = random.Random(3)
+    rng = random.Random(3)
     for _ in range(300):
         record = full_record()
         record.callees = [
-            Leg(b"t%d" % n, *(bytes(draw.choice((0, 0, 3)) * [65]) for _ in range(3)))
-            for n in range(draw.randrange(4))
+            Leg(b"t%d" % n, *(bytes(rng.choice((0, 0, 3)) * [65]) for _ in range(3)))
+            for n in range(rng.randrange(4))
         ]
-        record.sharing_tag = bytes(draw.choice((0, 2)))
+        record.sharing_tag = bytes(rng.choice((0, 2)))
         record.variables = {}
         record.profiles = []
-        value = bytes(draw.choice((0, 1, 20)))
+        value = bytes(rng.choice((0, 1, 20)))
         payload = encode(record)
-        if record.callees and draw.random() < 0.6:
-            which = draw.randrange(len(record.callees))
-            field, name = draw.choice(((1, "contact"), (2, "route_set"), (3, "socket")))
+        if record.callees and rng.random() < 0.6:
+            leg_index = rng.randrange(len(record.callees))
+            field, name = rng.choice(((1, "contact"), (2, "route_set"), (3, "socket")))
             payload = copy_with_leg_string(
-                payload, layout.RECORD_HEADER_BYTES + which * layout.LEG_HEADER_BYTES, field, value
+                payload,
+                layout.RECORD_HEADER_BYTES + leg_index * layout.LEG_HEADER_BYTES,
+                field,
+                value,
             )
-            setattr(record.callees[which], name, value)
+            setattr(record.callees[leg_index], name, value)
         else:
-            field, name = draw.choice(((0, "from_uri"), (1, "to_uri"), (5, "sharing_tag")))
+            field, name = rng.choice(((0, "from_uri"), (1, "to_uri"), (5, "sharing_tag")))
             payload = copy_with_dialog_string(payload, field, value)
             setattr(record, name, value)
         assert decode(KEY, payload) == record
@@ -242,10 +245,10 @@ def test_corruption_is_detected():
     ):
         states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
         assert [*map(is_record_well_formed, states)] == [False, *[True] * 5, False]
-    draw = random.Random(4)
+    rng = random.Random(4)
     for _ in range(3000):
         bad = bytearray(payload)
-        bad[draw.randrange(len(bad))] = draw.randrange(256)
+        bad[rng.randrange(len(bad))] = rng.randrange(256)
         try:
             decode(KEY, bytes(bad))
         except (CorruptRecord, ValueError):
@@ -286,12 +289,12 @@ def test_oversized_fields_are_rejected():
 
 
 def test_name_value_list_encoding():
-    some = [(b"a", b"1"), (b"", b""), (b"b" * 255, b"\0" * 0xFFFF)]
-    assert decode_pairs(encode_pairs(some)) == some
-    assert [find_pair_value(encode_pairs(some), name) for name, _ in some] == [
-        value for _, value in some
+    pairs = [(b"a", b"1"), (b"", b""), (b"b" * 255, b"\0" * 0xFFFF)]
+    assert decode_pairs(encode_pairs(pairs)) == pairs
+    assert [find_pair_value(encode_pairs(pairs), name) for name, _ in pairs] == [
+        value for _, value in pairs
     ]
-    assert find_pair_value(encode_pairs(some), b"c") is None
+    assert find_pair_value(encode_pairs(pairs), b"c") is None
     for size in range(1, 7):
         for read in (decode_pairs, partial(find_pair_value, name=b"ab")):
             with pytest.raises(CorruptRecord):

@@ -79,7 +79,7 @@ def ended(**more: Any) -> bytes:
 def record_of(
     version: int, owner: int, created: int, counter: int, answered: bool, end: int, flags: int
 ) -> bytes:
-    made = body(
+    encoded = body(
         version=version,
         owner_node=owner,
         created_ms=CREATED + created,
@@ -89,7 +89,7 @@ def record_of(
         flags=at.FLAG_CDR_WRITE_STARTED if end > 1 else 0,
         user_flags=flags,
     )
-    return bytes(make_dialog_tombstone(made)) if end == 3 else made
+    return bytes(make_dialog_tombstone(encoded)) if end == 3 else encoded
 
 
 BODIES = st.builds(
@@ -207,7 +207,9 @@ def test_merged_call_ends_with_its_last_callee(late):
 def test_branch_that_failed_later_does_not_set_the_end_of_a_merged_call():
     busy = Leg(b"x", state=DialogState.DELETED, ended_at_ms=HUNG_UP + 9_000)
     live = body(version=9, callees=[busy, answered_leg()])
-    dialog_record = decode(KEY, CODEC.merge(live, ended(version=2, owner_node=2, callees=[ended_leg()])))
+    dialog_record = decode(
+        KEY, CODEC.merge(live, ended(version=2, owner_node=2, callees=[ended_leg()]))
+    )
     assert (dialog_record.ended_ms, dialog_record.end_reason) == (HUNG_UP, EndReason.UPSTREAM_BYE)
 
 
@@ -272,9 +274,9 @@ def test_same_invite_on_two_anycast_nodes_gets_same_dialog_id(tmp_path):
 def test_nodes_converge_after_exchanging_records(calls):
     nodes = list(calls)
     for _ in range(3):
-        for here, there in ((0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)):
-            nodes[here] = CODEC.merge(nodes[here], nodes[there])
-            assert CODEC.is_valid_body(nodes[here])
+        for receiver, sender in ((0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)):
+            nodes[receiver] = CODEC.merge(nodes[receiver], nodes[sender])
+            assert CODEC.is_valid_body(nodes[receiver])
     assert nodes[0] == nodes[1] == nodes[2]
     assert CODEC.merge(nodes[0], bytes(bytearray(nodes[0]))) is nodes[0]
 
@@ -290,14 +292,14 @@ def test_ack_survives_merge():
     )
 
 
-@pytest.mark.parametrize("known", [[Leg(b"to", state=DialogState.EARLY)], []])
-def test_bye_that_overtakes_2xx_survives_merge(known):
+@pytest.mark.parametrize("known_legs", [[Leg(b"to", state=DialogState.EARLY)], []])
+def test_bye_that_overtakes_2xx_survives_merge(known_legs):
     """The node that sees the 2xx last has the higher version because its clock is ahead."""
     over = {"ended_at_ms": HUNG_UP, "end_reason": EndReason.DOWNSTREAM_BYE}
     hung_up = Leg(b"to", state=DialogState.EARLY, flags=at.LEG_FLAG_BYE_SEEN, caller_cseq=7, **over)
     ringing = {"state": DialogState.EARLY, "answered_ms": 0}
     both = CODEC.merge(
-        body(version=9, callees=known, **ringing),
+        body(version=9, callees=known_legs, **ringing),
         body(version=2, callees=[hung_up], **ringing),
     )
     dialog_record = decode(KEY, both)
@@ -305,17 +307,17 @@ def test_bye_that_overtakes_2xx_survives_merge(known):
     assert [(leg.state, leg.flags) for leg in dialog_record.callees] == [
         (DialogState.EARLY, at.LEG_FLAG_BYE_SEEN)
     ]
-    assert known or dialog_record.callees[0].caller_cseq == 7
+    assert known_legs or dialog_record.callees[0].caller_cseq == 7
     answered = CODEC.merge(both, body(version=10, callees=[answered_leg()]))
     assert decode(KEY, answered).state == DialogState.DELETED
 
 
 @pytest.mark.parametrize("others", [15, 16])
 def test_leg_known_only_to_losing_record_is_merged_up_to_leg_limit(others):
-    ways = b"sip:b@h", b"<sip:p;lr>", LISTENER
+    routing = b"sip:b@h", b"<sip:p;lr>", LISTENER
     leg = Leg(
         b"to",
-        *ways,
+        *routing,
         DialogState.EARLY,
         at.LEG_FLAG_BYE_SEEN,
         destination=b"d:1",
@@ -334,8 +336,8 @@ def test_bye_wins_regardless_of_answer_time_on_other_node():
 
 
 def test_2xx_after_end_of_call_survives_merge():
-    back = replace(answered_leg(), answered_at_ms=HUNG_UP + 1)
-    live = body(version=9, callees=[back])
+    late_answer = replace(answered_leg(), answered_at_ms=HUNG_UP + 1)
+    live = body(version=9, callees=[late_answer])
     assert CODEC.merge(live, ended(version=2, callees=[ended_leg(0)])) is live
     other = Leg(b"y", state=DialogState.CONFIRMED, answered_at_ms=HUNG_UP + 1)
     live = body(version=9, callees=[ended_leg(), other])
@@ -367,11 +369,11 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
 
 def test_tombstone_is_pruned_once_all_nodes_have_it():
     grave = bytes(make_dialog_tombstone(ended(version=7)))
-    for before, stays in ((7, True), (8, False)):
-        assert (CODEC.remove_expired_parts(grave, 1, 10**9, 0, before) is grave) == stays
+    for before, is_kept in ((7, True), (8, False)):
+        assert (CODEC.remove_expired_parts(grave, 1, 10**9, 0, before) is grave) == is_kept
         assert (
             merge_peer_record(CODEC, None, grave, ExpiryCutoffs(1, 0, 0, before)) is grave
-        ) == stays
+        ) == is_kept
     for other in (
         body(version=7),
         ended(version=7),
@@ -383,9 +385,9 @@ def test_tombstone_is_pruned_once_all_nodes_have_it():
 
 
 def corrupt_body(where: int, value: int) -> bytes:
-    made = bytearray(body())
-    made[where : where + 2] = value.to_bytes(2, "little")
-    return bytes(made)
+    draft = bytearray(body())
+    draft[where : where + 2] = value.to_bytes(2, "little")
+    return bytes(draft)
 
 
 def leg_with(**more: Any) -> bytes:
@@ -456,7 +458,7 @@ def test_record_with_maximum_values_is_accepted():
     )
     times = {"answered_at_ms": last, "ended_at_ms": last, "end_reason": max(EndReason)}
     leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
-    most = ended(
+    largest = ended(
         created_ms=last,
         invite_cseq=2**31 - 1,
         from_uri=text,
@@ -467,7 +469,7 @@ def test_record_with_maximum_values_is_accepted():
         caller=Leg(b"from", **sides),
         callees=[replace(leg, **times)] * 16,
     )
-    assert CODEC.is_valid_body(most)
+    assert CODEC.is_valid_body(largest)
     assert not is_dialog_long_overdue(body(timeout_at=0), 2**31), (
         "a dialog without a timeout is never overdue"
     )
@@ -511,14 +513,14 @@ def test_key_requires_call_id_and_tag():
 
 @given(st.integers(0, len(body()) - 4), st.integers(0, 2**32 - 1))
 def test_every_accepted_record_can_be_decoded(where, value):
-    made = bytearray(body())
-    put_u32(made, where, value)
-    taken = bytes(made)
-    if CODEC.is_valid_body(taken):
-        dialog_record = decode(KEY, taken)
+    draft = bytearray(body())
+    put_u32(draft, where, value)
+    accepted = bytes(draft)
+    if CODEC.is_valid_body(accepted):
+        dialog_record = decode(KEY, accepted)
         assert len(dialog_record.callees) <= bounds.MAX_DIALOG_LEGS
         assert dialog_record.end_reason_text is not None
-        assert CODEC.merge(taken, bytes(made)) is taken
+        assert CODEC.merge(accepted, bytes(draft)) is accepted
 
 
 # -- One node is responsible for a call: the one active for its sharing tag, or its last owner ----
@@ -579,11 +581,11 @@ def tagged(tmp_path: Path) -> TwoNodes:
 def test_standalone_node_is_responsible_for_all_calls(tmp_path):
     nodes = TwoNodes(tmp_path)
     store = nodes.one.store
-    alone = DialogStore(
+    standalone = DialogStore(
         store.table, store.profiles, DialogTrackingSettings(node=9), HybridClock(), store.counters
     )
-    assert alone.is_responsible_for(nodes.call().encoded_record)
-    assert alone.is_responsible_for(nodes.call(b"vip").encoded_record)
+    assert standalone.is_responsible_for(nodes.call().encoded_record)
+    assert standalone.is_responsible_for(nodes.call(b"vip").encoded_record)
 
 
 def test_last_writer_is_responsible_for_untagged_call(untagged):
@@ -613,14 +615,14 @@ def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     call.callee_leg_offset = at.RECORD_HEADER_BYTES
     assert call.on_bye_response(2, 200)  # on node 2; node 1 may have seen the same BYE
     assert [store.is_responsible_for(call.encoded_record) for store in stores] == [True, False]
-    for late, acts in ((9, [True, False]), (10, [False, True])):
+    for late, is_responsible in ((9, [True, False]), (10, [False, True])):
         for store in stores:
             store.set_time(WALL_MS + (store.rules.delete_delay + late) * 1000)
-        assert [store.is_responsible_for(call.encoded_record) for store in stores] == acts
-    sealed = bytearray(call.encoded_record)
-    put_u32(sealed, at.FLAGS_OFFSET, at.FLAG_CDR_WRITE_STARTED)
+        assert [store.is_responsible_for(call.encoded_record) for store in stores] == is_responsible
+    cdr_started = bytearray(call.encoded_record)
+    put_u32(cdr_started, at.FLAGS_OFFSET, at.FLAG_CDR_WRITE_STARTED)
     stores[0].set_time(WALL_MS)
-    assert not stores[0].is_responsible_for(bytes(sealed))
+    assert not stores[0].is_responsible_for(bytes(cdr_started))
 
 
 def test_node_active_for_sharing_tag_is_responsible(tagged):
@@ -637,12 +639,16 @@ def test_node_active_for_sharing_tag_is_responsible(tagged):
     assert tagged.sweep(1, LIFETIME + 30) == 0
 
 
-@pytest.mark.parametrize(("tag", "acts"), [(b"vip", [False, True]), (b"former", [True, False])])
-def test_call_may_have_its_own_sharing_tag(untagged, tag, acts):
+@pytest.mark.parametrize(
+    ("tag", "is_responsible"), [(b"vip", [False, True]), (b"former", [True, False])]
+)
+def test_call_may_have_its_own_sharing_tag(untagged, tag, is_responsible):
     """A tag that is no longer configured is treated as no tag."""
     payload = untagged.call(tag).encoded_record
     untagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
-    assert [each.store.is_responsible_for(payload) for each in (untagged.one, untagged.two)] == acts
+    assert [
+        each.store.is_responsible_for(payload) for each in (untagged.one, untagged.two)
+    ] == is_responsible
 
 
 def test_call_of_failed_node_is_adopted_after_ten_minutes(untagged):
@@ -658,23 +664,26 @@ def test_call_with_sharing_tag_is_never_adopted(tagged):
 
 
 @pytest.mark.parametrize(
-    ("what", "due_s"),
+    ("state", "due_s"),
     [("answered", LIFETIME), ("up", LIFETIME), ("invited", SETUP), ("ended", 5), ("wanted", 0)],
 )
-def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, what, due_s):
+def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, state, due_s):
     """Overdue pings do not count. A call is adopted only to end it and write its CDR."""
-    made, wall = untagged.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER), WALL_MS // 1000
-    if what != "invited":
-        made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    if what == "up":
-        made.callee_leg_offset = at.RECORD_HEADER_BYTES
-        made.on_ack()
-    elif what == "ended":
-        made.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-        assert not untagged.two.store.remove_dialog_if_finished(made.key)
-    assert what != "wanted" or made.edit_record(partial(mark_for_termination, now=wall))
+    dialog, wall = (
+        untagged.one.create(invite(), b"s:1", at.FLAG_OPTIONS_PING_CALLER),
+        WALL_MS // 1000,
+    )
+    if state != "invited":
+        dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+    if state == "up":
+        dialog.callee_leg_offset = at.RECORD_HEADER_BYTES
+        dialog.on_ack()
+    elif state == "ended":
+        dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+        assert not untagged.two.store.remove_dialog_if_finished(dialog.key)
+    assert state != "wanted" or dialog.edit_record(partial(mark_for_termination, now=wall))
     assert [
-        is_dialog_long_overdue(made.encoded_record, wall + due_s + late) for late in (599, 600)
+        is_dialog_long_overdue(dialog.encoded_record, wall + due_s + late) for late in (599, 600)
     ] == [False, True]
 
 

@@ -97,13 +97,21 @@ def test_columns_match_opensips_schema():
     variables = b"|Cct#1#|cct#1#|account#1#1\\#7\\|\\\\|#1#\0|uCSDP#1#v=0\r\n|"
     assert row["vars"].endswith(variables), "includes the variables that OpenSIPS needs for pings"
     assert 0 < row["dlg_id"] < 2**63
-    assert row["dlg_id"] == confirmed_record(version=1).db_id != confirmed_record(dialog_id_number=1).db_id
+    assert (
+        row["dlg_id"]
+        == confirmed_record(version=1).db_id
+        != confirmed_record(dialog_id_number=1).db_id
+    )
     assert {confirmed_record(dialog_id_number=n).db_id >> 32 for n in range(9)} == {
         opensips_hash(b"call@host") & 4_095
     }
-    silent = confirmed_record(profiles=[], caller=Leg(b"from", socket=LISTENER), callees=[Leg(b"to", socket=LISTENER)])
+    silent = confirmed_record(
+        profiles=[], caller=Leg(b"from", socket=LISTENER), callees=[Leg(b"to", socket=LISTENER)]
+    )
     assert "" not in dialog_row(silent).values(), "missing values are NULL"
-    ringing = confirmed_record(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=LISTENER)])
+    ringing = confirmed_record(
+        callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=LISTENER)]
+    )
     assert dialog_row(ringing)["callee_sock"] == "udp:192.0.2.8:5070"
 
 
@@ -118,7 +126,9 @@ def test_long_text_is_truncated_to_column_width():
     long = b"x" * 400
     sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
     names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
-    row = dialog_row(confirmed_record(key=long + b"\0from", profiles=[(b"n", b"v" * 95)] * 4, **sides, **names))
+    row = dialog_row(
+        confirmed_record(key=long + b"\0from", profiles=[(b"n", b"v" * 95)] * 4, **sides, **names)
+    )
     for size, columns in (
         (64, ("from_tag", "to_tag")),
         (255, ("callid", "caller_contact", "callee_contact", *names)),
@@ -137,7 +147,9 @@ def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
     record = confirmed_record(variables={})
     record.caller.route_set += b" "
     assert (
-        dialog_record_from_row(dialog_row(record) | {"caller_route_set": confirmed_record().caller.route_set})
+        dialog_record_from_row(
+            dialog_row(record) | {"caller_route_set": confirmed_record().caller.route_set}
+        )
         == record
     )
 
@@ -181,7 +193,9 @@ def test_column_changed_by_opensips_overrides_stored_record():
     }
     dialog_record = dialog_record_from_row(dialog_row(confirmed_record(variables={})) | changed)
     assert dialog_record.variables.pop(OPENSIPS_DATA_VARIABLE), "keeps the OpenSIPS-specific data"
-    record = confirmed_record(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
+    record = confirmed_record(
+        variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005
+    )
     record.profiles, record.flags = (
         [(b"caller", b"bob")],
         at.FLAG_OPTIONS_PING_CALLER | at.FLAG_CANCEL_CROSSED_2XX,
@@ -227,16 +241,16 @@ def test_all_fields_of_opensips_row_are_read():
         "timeout": 0,
     }
     dialog_record = dialog_record_from_row(row)
-    began = 1_699_999_995_000
+    started_ms = 1_699_999_995_000
     caller, callee = confirmed_record().caller, confirmed_record().callees[1]
-    caller.sdp, callee.sdp, callee.answered_at_ms = b"v=0 a", b"v=0 b", began
+    caller.sdp, callee.sdp, callee.answered_at_ms = b"v=0 a", b"v=0 b", started_ms
     caller.state = dialog_record.caller.state
     assert dialog_record == DialogRecord(
         confirmed_record().key,
         dialog_id_number=at.OPENSIPS_DIALOG_ID_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
-        created_ms=began,
-        answered_ms=began,
+        created_ms=started_ms,
+        answered_ms=started_ms,
         timeout_at=1,  # without a timeout the dialog would never expire
         lifetime_s=1,
         flags=at.FLAG_REINVITE_PING_CALLER,
@@ -262,12 +276,16 @@ def test_all_fields_of_opensips_row_are_read():
 
 def test_row_values_are_read_up_to_their_limits():
     longest = b"v" * bounds.MAX_DIALOG_SDP_BYTES
-    row = dialog_row(confirmed_record()) | {"flags": 1 << 12, "dlg_id": 2**64 - 1, "caller_cseq": "-1"}
+    row = dialog_row(confirmed_record()) | {
+        "flags": 1 << 12,
+        "dlg_id": 2**64 - 1,
+        "caller_cseq": "-1",
+    }
     row |= {"vars": b"uCSDP#1#%b|ucSDP#1#%b0|" % (longest, longest), "callee_cseq": "9" * 10}
-    found = dialog_record_from_row(row)
-    (leg,) = found.callees
-    assert (found.caller.sdp, leg.sdp) == (longest, b"")
-    assert (found.dialog_id_number, leg.cseq, leg.caller_cseq) == (
+    parsed = dialog_record_from_row(row)
+    (leg,) = parsed.callees
+    assert (parsed.caller.sdp, leg.sdp) == (longest, b"")
+    assert (parsed.dialog_id_number, leg.cseq, leg.caller_cseq) == (
         2 * at.OPENSIPS_DIALOG_ID_BIT - 1,
         0,
         bounds.MAX_CSEQ,
@@ -289,18 +307,19 @@ def test_row_values_are_read_up_to_their_limits():
     )
     uris = "from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"
     numbers = dict.fromkeys(("caller_cseq", "caller_ping_cseq", "callee_ping_cseq"), 2**32 - 1)
-    found = dialog_record_from_row(
+    parsed = dialog_record_from_row(
         row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")}
     )
-    (leg,) = found.callees
-    assert {len(getattr(found, name)) for name in uris} == {bounds.MAX_DIALOG_URI_BYTES}
+    (leg,) = parsed.callees
+    assert {len(getattr(parsed, name)) for name in uris} == {bounds.MAX_DIALOG_URI_BYTES}
     assert {leg.cseq, leg.caller_generated_cseq, leg.generated_cseq} == {bounds.MAX_CSEQ}
 
 
 def test_oversized_variable_does_not_displace_later_ones():
     variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
     dialog_record = dialog_record_from_row(
-        dialog_row(confirmed_record()) | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
+        dialog_row(confirmed_record())
+        | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
     )
     assert [*dialog_record.variables] == [b"account", OPENSIPS_DATA_VARIABLE]
 
@@ -312,7 +331,10 @@ def test_plain_row_contains_only_ascii():
 
 def test_profiles_are_read_up_to_their_limits():
     pairs = [(b"n" * size, b"v") for size in (31, 32)] + [(b"n", b"v" * size) for size in (96, 97)]
-    row = dialog_row(confirmed_record()) | {"vars": None, "profiles": encode_opensips_list(pairs).decode()}
+    row = dialog_row(confirmed_record()) | {
+        "vars": None,
+        "profiles": encode_opensips_list(pairs).decode(),
+    }
     assert dialog_record_from_row(row).profiles == pairs[::2]
     row["profiles"] = encode_opensips_list([(b"n", b"%d" % number) for number in range(9)]).decode()
     assert len(dialog_record_from_row(row).profiles) == 8
@@ -387,8 +409,12 @@ def test_entries_without_name_or_opensips_type_are_skipped():
 
 @pytest.mark.parametrize("number", [b"-1", b"many"])
 def test_preserved_opensips_values_may_be_malformed(number):
-    kept = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
-    row = dialog_row(confirmed_record(flags=0, variables={OPENSIPS_DATA_VARIABLE: encode_opensips_list(kept)}))
+    preserved = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
+    row = dialog_row(
+        confirmed_record(
+            flags=0, variables={OPENSIPS_DATA_VARIABLE: encode_opensips_list(preserved)}
+        )
+    )
     assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (
         OPENSIPS_REQUIRED_FLAGS,
         0,
@@ -396,7 +422,9 @@ def test_preserved_opensips_values_may_be_malformed(number):
     )
     assert (
         OPENSIPS_DATA_VARIABLE
-        not in dialog_record_from_row(dialog_row(confirmed_record()) | {"module_flags": "0"}).variables
+        not in dialog_record_from_row(
+            dialog_row(confirmed_record()) | {"module_flags": "0"}
+        ).variables
     )
 
 
@@ -441,9 +469,12 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
     """OpenSIPS puts the newest variable first, so SQL no longer finds the version at the start."""
     record = confirmed_record(variables={b"account": b"17"})
     row = dialog_row(record)
-    anew = encode_opensips_list(list(parse_opensips_list(row["vars"]))[::-1])
-    assert (read_row_version(row), read_row_version(row | {"vars": anew})) == (record.version, 0)
-    assert read_version_before_foreign_edit(row | {"vars": anew}) == record.version
+    rewritten = encode_opensips_list(list(parse_opensips_list(row["vars"]))[::-1])
+    assert (read_row_version(row), read_row_version(row | {"vars": rewritten})) == (
+        record.version,
+        0,
+    )
+    assert read_version_before_foreign_edit(row | {"vars": rewritten}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
         assert (
             read_version_before_foreign_edit(row | {"vars": dropped})
@@ -451,10 +482,10 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
             == 0
         )
     assert read_version_before_foreign_edit(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
-    assert dialog_record_from_row(row | {"vars": anew}) == record, (
+    assert dialog_record_from_row(row | {"vars": rewritten}) == record, (
         "the rewritten row has no new data"
     )
-    changed = anew.replace(b"account#1#17", b"account#1#18")
+    changed = rewritten.replace(b"account#1#17", b"account#1#18")
     assert dialog_record_from_row(row | {"vars": changed}) == confirmed_record(
         variables={b"account": b"18"}, version=0
     )
@@ -483,7 +514,7 @@ def test_columns_cleared_by_opensips_are_restored_from_known_record():
 
 
 def test_opensips_only_values_are_written_back():
-    theirs = {
+    opensips_values = {
         "dlg_id": 8436921820443,
         "vars": b"cct#1#|uCSDP#1#v=0|Cct#1#Contact: <sip:x>|units#2#42|plan#1#gold\\|x|n#2#7|",
         "profiles": "all#1#|caller/b#1#jörg|trunk/s#1#|",
@@ -492,19 +523,19 @@ def test_opensips_only_values_are_written_back():
         "flags": 24856 | 1 << 9 | 1 << 20,
         "rt_on_hangup": "over",
     }
-    row = dialog_row(confirmed_record()) | theirs
+    row = dialog_row(confirmed_record()) | opensips_values
     dialog_record = dialog_record_from_row(row)
     assert dialog_record.did == "ca7.b156abf5"
     assert dialog_record.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
-    shown = {
+    variables = {
         name: value
         for name, value in dialog_record.variables.items()
         if name != OPENSIPS_DATA_VARIABLE
     }
-    assert shown == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
+    assert variables == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
     dialog_record.node, dialog_record.version = 7, 9
     again = dialog_row(decode(dialog_record.key, encode(dialog_record)))
-    assert {name: again[name] for name in theirs} == theirs | {
+    assert {name: again[name] for name in opensips_values} == opensips_values | {
         "flags": 24856 & ~(1 << 8) | 1 << 20,
         "vars": again["vars"],
     }
@@ -519,11 +550,11 @@ def test_row_written_by_0_1_0_is_read_completely():
     record = confirmed_record(variables={b"account": b"1#7|\\"})
     row = dialog_row(record)
     text = dict(parse_opensips_list(row["vars"]))
-    former = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (
+    old_vars = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (
         record.version,
         text[EMBEDDED_RECORD_VARIABLE],
     )
-    row |= {"vars": former, "profiles": "caller#alice|all#|", "dlg_id": 5}
+    row |= {"vars": old_vars, "profiles": "caller#alice|all#|", "dlg_id": 5}
     assert read_row_version(row) == record.version
     assert dialog_record_from_row(row) == record
     assert record.db_id >> 32 < 4_096, "OpenSIPS crashes on an ID beyond its hash table"

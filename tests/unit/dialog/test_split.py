@@ -144,23 +144,23 @@ def pair(tmp_path: Path) -> Pair:
 
 
 @pytest.mark.parametrize(
-    ("is_known", "answers", "ends", "by_caller", "active"),
+    ("is_known", "answering", "ends", "by_caller", "active"),
     list(product((True, False), (0, 1), (0, 1), (True, False), (1, 2))),
 )
 def test_call_is_billed_once_whichever_node_sees_each_message(
-    pair, is_known, answers, ends, by_caller, active
+    pair, is_known, answering, ends, by_caller, active
 ):
     """A node that has missed the answer times the call out meanwhile."""
     if not is_known:
         pair.split()
     pair.ring()
     pair.split()
-    pair.answer(pair.nodes[answers])
+    pair.answer(pair.nodes[answering])
     pair.wait(12)
     pair.hang_up(pair.nodes[ends], by_caller)
     pair.wait(11)
-    if answers or is_known:
-        pair.time_out(pair.nodes[1 - answers])
+    if answering or is_known:
+        pair.time_out(pair.nodes[1 - answering])
     pair.wait(40)
     pair.heal(active, 12)
     assert pair.billed() == [(200, 12.0)]

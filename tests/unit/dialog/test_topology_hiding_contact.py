@@ -40,7 +40,9 @@ CONTACT = b"sip:bob@10.0.0.7:5062"
 )
 def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
     assert (
-        build_hiding_contact(TopologyHidingState(flags, own_routes=OUR_ROUTE), TO_CALLEE, CONTACT, info)
+        build_hiding_contact(
+            TopologyHidingState(flags, own_routes=OUR_ROUTE), TO_CALLEE, CONTACT, info
+        )
         == b"<%b>" % uri
     )
     if b"n" in flags:  # restores the real URI parameters; the user part only carried them
@@ -59,11 +61,11 @@ def test_missing_contact_yields_no_user_part():
 
 
 def test_each_party_sees_proxy_address_on_its_own_network():
-    hidden = TopologyHidingState(
+    hiding = TopologyHidingState(
         b"t", own_routes=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>"
     )
     to_caller, to_callee = (
-        build_hiding_contact(hidden, to, CONTACT) for to in (TO_CALLER, TO_CALLEE)
+        build_hiding_contact(hiding, to, CONTACT) for to in (TO_CALLER, TO_CALLEE)
     )
     assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "this Contact is sent to the callee"
     assert to_callee == b"<sip:203.0.113.1:50601;did=1.2.3;th=2>"
@@ -75,8 +77,8 @@ def test_foreign_contacts_are_unchanged(uri):
 
 
 def test_cseq_offset_is_tracked_per_direction():
-    hidden = TopologyHidingState(b"tb7/3")
-    assert (hidden.cseq_offset(to_callee=True), hidden.cseq_offset(to_callee=False)) == (7, 3)
+    hiding = TopologyHidingState(b"tb7/3")
+    assert (hiding.cseq_offset(to_callee=True), hiding.cseq_offset(to_callee=False)) == (7, 3)
     assert TopologyHidingState(b"tb7").cseq_offset(to_callee=False) == 0
     assert TopologyHidingState(b"t7/3").cseq_offset(to_callee=True) == 0
     assert [
@@ -96,28 +98,28 @@ def test_cseq_continues_after_locally_generated_request(generated, used):
             list(cseq_offset_extension_fields(encode(record), RECORD_HEADER_BYTES, 70).items())
         ),
     )
-    hidden = read_hiding_state(payload, RECORD_HEADER_BYTES)
-    assert (hidden.cseq_offset(to_callee=False), hidden.needs_callee_cseq_offset()) == (used, False)
+    hiding = read_hiding_state(payload, RECORD_HEADER_BYTES)
+    assert (hiding.cseq_offset(to_callee=False), hiding.needs_callee_cseq_offset()) == (used, False)
 
 
 def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
-    for ours in (b"<sip:early;lr>", OUR_ROUTE):
-        hidden = TopologyHidingState(b"t", b"pbx", ours)
-        record.topology_hiding = hiding_state_extension_fields(b"b", hidden, b"", encode(record))[
+    for our_route in (b"<sip:early;lr>", OUR_ROUTE):
+        hiding = TopologyHidingState(b"t", b"pbx", our_route)
+        record.topology_hiding = hiding_state_extension_fields(b"b", hiding, b"", encode(record))[
             b"hidden"
         ]
-    assert read_hiding_state(encode(record), RECORD_HEADER_BYTES).to_fields() == hidden.to_fields()
-    assert hiding_state_extension_fields(b"b", hidden, b"", encode(record)) == {}
+    assert read_hiding_state(encode(record), RECORD_HEADER_BYTES).to_fields() == hiding.to_fields()
+    assert hiding_state_extension_fields(b"b", hiding, b"", encode(record)) == {}
     assert not is_b2bua_record(encode(record)), "letters in a prefix are not parsed as flags"
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
-    ways = [OUR_ROUTE, b"<sip:caller;lr>", b"<sip:callee;lr>"]
-    assert hiding_state_for_bridge(TopologyHidingState(b"tub7", b"th", *ways)).to_fields() == [
+    routes = [OUR_ROUTE, b"<sip:caller;lr>", b"<sip:callee;lr>"]
+    assert hiding_state_for_bridge(TopologyHidingState(b"tub7", b"th", *routes)).to_fields() == [
         b"t",
         b"",
-        *ways,
+        *routes,
     ]
 
 
@@ -129,9 +131,9 @@ def test_many_early_dialogs_leave_space_in_record_for_2xx():
             b"%d" % number, TopologyHidingState(b"tb", own_routes=OUR_ROUTE), b"", encode(record)
         )
         record.topology_hiding = fields[b"hidden"]
-    known = dict(decode_pairs(record.topology_hiding))
-    assert {b"", b"0", b"0\0", b"99"} <= set(known)
-    assert len(known) < 40
+    stored = dict(decode_pairs(record.topology_hiding))
+    assert {b"", b"0", b"0\0", b"99"} <= set(stored)
+    assert len(stored) < 40
 
 
 def test_user_part_may_resemble_encoded_parameters():

@@ -60,20 +60,20 @@ def first_choice(
         NOW,
         key,
     )
-    found = selection.next_gateway(NOW)
-    assert found is not None
-    return found.name
+    chosen = selection.next_gateway(NOW)
+    assert chosen is not None
+    return chosen.name
 
 
 def test_traffic_follows_weights_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=2, c=1)
-    drawn = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(4_000))
-    assert 1_800 < drawn["b"] < 2_200
-    assert 850 < drawn["c"] < 1_150
+    counts = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(4_000))
+    assert 1_800 < counts["b"] < 2_200
+    assert 850 < counts["c"] < 1_150
     health.set_gateway_health(table, members[2].row, True, b"", NOW)
-    drawn = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(3_000))
-    assert 1_850 < drawn["b"] < 2_150
-    assert "c" not in drawn
+    counts = Counter(first_choice(table, members, ORDER_BY_WEIGHT) for _ in range(3_000))
+    assert 1_850 < counts["b"] < 2_150
+    assert "c" not in counts
 
 
 def test_least_loaded_gateway_is_first_and_ties_are_spread(table: GatewayTable) -> None:
@@ -128,8 +128,8 @@ def test_each_gateway_is_tried_once_lowest_priority_value_first(table: GatewayTa
     selection = GatewaySelector(
         GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
     )
-    found = [selection.next_gateway(NOW) for _ in range(5)]
-    assert [each and each.name for each in found] == ["a", "b", "c", "spare", None]
+    chosen = [selection.next_gateway(NOW) for _ in range(5)]
+    assert [each and each.name for each in chosen] == ["a", "b", "c", "spare", None]
 
 
 def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: GatewayTable) -> None:
@@ -139,8 +139,8 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
     ]
     found = Counter[str]()
     for _ in range(100):
-        turns = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
-        selection = GatewaySelector(turns, table, random.random, lambda gateway: 0, NOW)
+        gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
+        selection = GatewaySelector(gateway_set, table, random.random, lambda gateway: 0, NOW)
         chosen = [selection.next_gateway(NOW) for _ in members]
         found["".join(each.name for each in chosen if each)] += 1
     assert set(found) == {"bac", "cba"}
@@ -150,10 +150,10 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
 def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = [gateway(table, name, priority=rank) for rank, name in enumerate("abc")]
     health.set_gateway_health(table, members[0].row, True, b"", NOW)
-    turns = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
+    gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
     draws = iter([0.0, 0.99])
     chosen = GatewaySelector(
-        turns, table, lambda: next(draws), lambda gateway: 0, NOW
+        gateway_set, table, lambda: next(draws), lambda gateway: 0, NOW
     ).next_gateway(NOW)
     assert chosen is not None
     assert chosen.name == "c"  # although by priority it comes after b
@@ -166,10 +166,10 @@ def test_gateway_with_zero_weight_gets_no_calls(
     members = gateways(table, none=0, a=1, b=1)
     if is_down:
         health.set_gateway_health(table, members[1].row, True, b"", NOW)
-    drawn = GatewaySelector(
+    selector = GatewaySelector(
         GatewaySet(members, ORDER_BY_WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW
     )
-    found = drawn.next_gateway(NOW)
+    found = selector.next_gateway(NOW)
     assert found is not None
     assert found.name == chosen
 
@@ -181,9 +181,9 @@ def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) ->
     )
     selection.next_gateway(NOW)
     table.write_u32(members[1].row, IS_DISABLED_FIELD, 1)
-    found = selection.next_gateway(NOW)
-    assert found is not None
-    assert found.name == "c"
+    chosen = selection.next_gateway(NOW)
+    assert chosen is not None
+    assert chosen.name == "c"
 
 
 def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable) -> None:
@@ -209,34 +209,38 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
     for one, other in product(range(6), range(5)):
         draws = iter([(one + 0.5) / 6, (other + 0.5) / 5])
         free = GatewaySet(members, ORDER_BY_FREE_CAPACITY)
-        drawn = GatewaySelector(
+        selector = GatewaySelector(
             free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW
         )
-        pairs.append(tuple(each.name for each in drawn.pick_two_random_gateways(members)))
+        pairs.append(tuple(each.name for each in selector.pick_two_random_gateways(members)))
     assert sorted(pairs) == sorted(permutations("abcdef", 2))
 
 
 def test_keys_are_distributed_by_weight(table: GatewayTable) -> None:
     members = gateways(table, a=1, none=0, b=3)
-    shares = Counter(first_choice(table, members, ORDER_BY_WEIGHT, key=b"%d" % n) for n in range(2_000))
+    shares = Counter(
+        first_choice(table, members, ORDER_BY_WEIGHT, key=b"%d" % n) for n in range(2_000)
+    )
     assert 1_400 < shares["b"] < 1_600
     assert "none" not in shares
 
 
-def test_failures_are_counted_per_status_code_until_slots_run_out(healths: GatewayTable) -> None:
-    row = healths.find_or_allocate_row(b"many", 1)
+def test_failures_are_counted_per_status_code_until_slots_run_out(
+    health_table: GatewayTable,
+) -> None:
+    row = health_table.find_or_allocate_row(b"many", 1)
     for code in range(400, 440):
-        healths.count_failure(row, code)
-        healths.count_failure(row, 400)
-    codes = healths.failures_by_code(row)
+        health_table.count_failure(row, code)
+        health_table.count_failure(row, 400)
+    codes = health_table.failures_by_code(row)
     assert (codes[400], codes[401]) == (41, 1)
-    assert sum(codes.values()) + healths.read_counter(row, OTHER_STATUS_FAILURES_COUNTER) == 80
+    assert sum(codes.values()) + health_table.read_counter(row, OTHER_STATUS_FAILURES_COUNTER) == 80
     with pytest.raises(ShmError, match="no row"):
-        healths.count_failure(10_000, 400)
+        health_table.count_failure(10_000, 400)
 
 
 @pytest.mark.parametrize(
-    ("resource", "takes", "apart"),
+    ("resource", "limits", "resources"),
     [
         ("calls", {"calls": 9}, {}),
         ("pstn;fax", {"pstn": 9, "fax": 9}, {}),
@@ -244,10 +248,10 @@ def test_failures_are_counted_per_status_code_until_slots_run_out(healths: Gatew
     ],
 )
 def test_resource_string_is_parsed_into_call_limits(
-    resource: str, takes: dict[str, int], apart: dict[bytes, int]
+    resource: str, limits: dict[str, int], resources: dict[bytes, int]
 ) -> None:
     entry = GatewayEntry("north", "sip:192.0.2.1", calls=9, resource=resource)
-    assert (entry.call_limits_by_resource, entry.resource_limits) == (takes, apart)
+    assert (entry.call_limits_by_resource, entry.resource_limits) == (limits, resources)
 
 
 @pytest.mark.parametrize("place", ["192.0.2.50", "trunk.example.net:5071;Transport=tcp;x=1"])
@@ -257,8 +261,8 @@ def test_gateway_with_sips_uri_is_reached_over_tls(place: str) -> None:
     for keeps_uri in (False, True):
         gateway = Gateway(GatewayEntry("north", f"SIPs:{place}"), 0, keeps_uri)
         target = gateway.target(b"sip:49@example.com", b"49")
-        reached = target.received if keeps_uri else target.uri.removeprefix(b"sip:49@")
-        assert reached == by_tls
+        next_hop = target.received if keeps_uri else target.uri.removeprefix(b"sip:49@")
+        assert next_hop == by_tls
 
 
 def test_request_uri_without_user_stays_without_user() -> None:
@@ -274,10 +278,12 @@ def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None
         (ORDER_AS_LISTED, None),
         (ORDER_BY_WEIGHT, b"room-1"),
     ):
-        usual = first_choice(table, members, order, key=key)
-        row = table.find_row(usual.encode())
+        default_choice = first_choice(table, members, order, key=key)
+        row = table.find_row(default_choice.encode())
         table.write_u32(row, IS_DISABLED_FIELD, 1)
-        assert usual not in {first_choice(table, members, order, key=key) for _ in range(20)}
+        assert default_choice not in {
+            first_choice(table, members, order, key=key) for _ in range(20)
+        }
         table.write_u32(row, IS_DISABLED_FIELD, 0)
 
 
@@ -288,69 +294,84 @@ WALL = 1_700_000_000_000
 
 
 @pytest.fixture
-def healths() -> GatewayTable:
-    healths = GatewayTable.create(None, 4)
-    healths.find_or_allocate_row(b"north", 1)
-    return healths
+def health_table() -> GatewayTable:
+    health_table = GatewayTable.create(None, 4)
+    health_table.find_or_allocate_row(b"north", 1)
+    return health_table
 
 
 @pytest.fixture
-def row(healths: GatewayTable) -> int:
-    return healths.find_row(b"north")
+def row(health_table: GatewayTable) -> int:
+    return health_table.find_row(b"north")
 
 
 def test_gateway_goes_down_after_3_misses_and_up_after_2_responses(
-    healths: GatewayTable, row: int
+    health_table: GatewayTable, row: int
 ) -> None:
     def missed() -> bool:
-        return health.record_gateway_failure(healths, row, b"no answer", WALL)
+        return health.record_gateway_failure(health_table, row, b"no answer", WALL)
 
-    def heard() -> bool:
-        return health.record_gateway_success(healths, row, 5, WALL)
+    def record_success() -> bool:
+        return health.record_gateway_success(health_table, row, 5, WALL)
 
-    assert [missed(), missed(), heard(), missed(), missed(), missed()] == [False] * 5 + [True]
-    assert healths.down_reason(row) == b"no answer"
-    assert not healths.is_gateway_available(row, WALL)
-    assert healths.read_u64(row, STATE_CHANGED_AT_FIELD) == WALL // 1_000
-    assert [heard(), missed(), heard(), heard()] == [False, False, False, True]
-    assert healths.is_gateway_available(row, WALL)
-    assert [missed(), missed(), missed(), heard(), heard()] == [False, False, True, False, True]
+    assert [missed(), missed(), record_success(), missed(), missed(), missed()] == [False] * 5 + [
+        True
+    ]
+    assert health_table.down_reason(row) == b"no answer"
+    assert not health_table.is_gateway_available(row, WALL)
+    assert health_table.read_u64(row, STATE_CHANGED_AT_FIELD) == WALL // 1_000
+    assert [record_success(), missed(), record_success(), record_success()] == [
+        False,
+        False,
+        False,
+        True,
+    ]
+    assert health_table.is_gateway_available(row, WALL)
+    assert [missed(), missed(), missed(), record_success(), record_success()] == [
+        False,
+        False,
+        True,
+        False,
+        True,
+    ]
 
 
 @pytest.mark.parametrize(
-    ("heard", "missed", "turned_by"),  # c: a call, P: an OPTIONS ping
+    ("events", "missed", "turned_by"),  # c: a call, P: an OPTIONS ping
     [("", "PPPPP", 3), ("c", "PPPPP", 0), ("cP", "PPPPP", 3), ("c", "PPccc", 5), ("c", "cPcPc", 5)],
 )
 def test_ping_timeouts_are_ignored_for_gateway_that_responds_only_to_calls(
-    healths: GatewayTable, row: int, heard: str, missed: str, turned_by: int
+    health_table: GatewayTable, row: int, events: str, missed: str, turned_by: int
 ) -> None:
-    for kind in heard:
-        health.record_gateway_success(healths, row, 5, WALL, kind == "P")
+    for kind in events:
+        health.record_gateway_success(health_table, row, 5, WALL, kind == "P")
     turned = [
-        health.record_gateway_failure(healths, row, b"", WALL, kind == "P") for kind in missed
+        health.record_gateway_failure(health_table, row, b"", WALL, kind == "P") for kind in missed
     ]
     assert turned == [at == turned_by for at in range(1, 6)]
 
 
-def test_one_response_allows_trial_call_to_down_gateway(healths: GatewayTable, row: int) -> None:
-    health.set_gateway_health(healths, row, True, b"", WALL)
-    assert not health.record_gateway_success(healths, row, 5, WALL + 1)
-    assert healths.is_gateway_available(row, WALL + 1)
+def test_one_response_allows_trial_call_to_down_gateway(
+    health_table: GatewayTable, row: int
+) -> None:
+    health.set_gateway_health(health_table, row, True, b"", WALL)
+    assert not health.record_gateway_success(health_table, row, 5, WALL + 1)
+    assert health_table.is_gateway_available(row, WALL + 1)
 
 
-def test_down_gateway_gets_periodic_trial_call(healths: GatewayTable, row: int) -> None:
-    health.set_gateway_health(healths, row, True, b"", WALL)
+def test_down_gateway_gets_periodic_trial_call(health_table: GatewayTable, row: int) -> None:
+    health.set_gateway_health(health_table, row, True, b"", WALL)
     later = WALL + 30_000
-    assert not healths.is_gateway_available(row, later - 1)
-    assert healths.is_gateway_available(row, later)
-    health.record_trial_call(healths, row, later)
-    assert not healths.is_gateway_available(row, later)
+    assert not health_table.is_gateway_available(row, later - 1)
+    assert health_table.is_gateway_available(row, later)
+    health.record_trial_call(health_table, row, later)
+    assert not health_table.is_gateway_available(row, later)
 
 
-def test_retry_after_pause_is_capped(healths: GatewayTable, row: int) -> None:
-    health.suspend_gateway(healths, row, 1_000_000, WALL)
-    assert not healths.is_gateway_available(row, WALL + 299_000)
-    assert healths.is_gateway_available(row, WALL + 300_000)
+def test_retry_after_pause_is_capped(health_table: GatewayTable, row: int) -> None:
+    health.suspend_gateway(health_table, row, 1_000_000, WALL)
+    assert not health_table.is_gateway_available(row, WALL + 299_000)
+    assert health_table.is_gateway_available(row, WALL + 300_000)
 
 
 @pytest.mark.parametrize(
@@ -368,37 +389,42 @@ def test_retry_after_is_parsed(value: bytes, seconds: int) -> None:
 
 
 def test_health_row_is_stable_and_reused_only_when_unclaimed(
-    healths: GatewayTable, row: int
+    health_table: GatewayTable, row: int
 ) -> None:
-    healths.write_u32(row, IS_DOWN_FIELD, 1)
-    healths.increment_counter(row, CALLS_ATTEMPTED_COUNTER, 3)
+    health_table.write_u32(row, IS_DOWN_FIELD, 1)
+    health_table.increment_counter(row, CALLS_ATTEMPTED_COUNTER, 3)
     for code in (486, 486, 500):
-        healths.count_failure(row, code)
-    assert healths.find_or_allocate_row(b"north", 100) == row
+        health_table.count_failure(row, code)
+    assert health_table.find_or_allocate_row(b"north", 100) == row
     assert (
-        healths.read_u32(row, IS_DOWN_FIELD),
-        healths.read_counter(row, CALLS_ATTEMPTED_COUNTER),
+        health_table.read_u32(row, IS_DOWN_FIELD),
+        health_table.read_counter(row, CALLS_ATTEMPTED_COUNTER),
     ) == (
         1,
         3,
     )
-    assert healths.failures_by_code(row) == {486: 2, 500: 1}
-    others = [healths.find_or_allocate_row(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))]
+    assert health_table.failures_by_code(row) == {486: 2, 500: 1}
+    others = [
+        health_table.find_or_allocate_row(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))
+    ]
     assert sorted([row, *others]) == [0, 1, 2, 3]
     for other in others:
-        healths.increment_counter(other, CALLS_ATTEMPTED_COUNTER, 5)
+        health_table.increment_counter(other, CALLS_ATTEMPTED_COUNTER, 5)
         for reason in (b"no answer for a minute", b"500"):
-            healths.set_down_reason(other, reason)
-            assert healths.down_reason(other) == reason
-    taken = healths.find_or_allocate_row(b"new", 100)
-    assert taken == others[1]
-    assert (healths.gateway_name(taken), healths.read_counter(taken, CALLS_ATTEMPTED_COUNTER)) == (
+            health_table.set_down_reason(other, reason)
+            assert health_table.down_reason(other) == reason
+    new_row = health_table.find_or_allocate_row(b"new", 100)
+    assert new_row == others[1]
+    assert (
+        health_table.gateway_name(new_row),
+        health_table.read_counter(new_row, CALLS_ATTEMPTED_COUNTER),
+    ) == (
         b"new",
         0,
     )
-    assert healths.down_reason(taken) == b""
-    assert healths.find_row(b"north") == row
+    assert health_table.down_reason(new_row) == b""
+    assert health_table.find_row(b"north") == row
     with pytest.raises(TableFull):
-        healths.find_or_allocate_row(b"more", 50)
+        health_table.find_or_allocate_row(b"more", 50)
     with pytest.raises(ShmError):
-        healths.find_or_allocate_row(b"x" * 65, 50)
+        health_table.find_or_allocate_row(b"x" * 65, 50)

@@ -25,13 +25,13 @@ def changes(text: str) -> str:
 
     Covers two weeks from Monday, 1 June 2026.
     """
-    holds = parse_timerec(text)
-    found: list[str] = []
+    matches = parse_timerec(text)
+    transitions: list[str] = []
     for hour in range(14 * 24):
         now = datetime(2026, 6, 1 + hour // 24, hour % 24, tzinfo=ZoneInfo("Europe/Berlin"))
-        if holds(now) != len(found) % 2:
-            found.append(f"{now:%d.%H}")
-    return " ".join(found)
+        if matches(now) != len(transitions) % 2:
+            transitions.append(f"{now:%d.%H}")
+    return " ".join(transitions)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_recurrence_matches_expected_periods(text, expected):
 
 
 @pytest.mark.parametrize(
-    ("text", "begins", "ends"),
+    ("text", "start", "ends"),
     [
         ("20200101T083059||1M2S|DAILY", "2026-10-25 08:30:59", "2026-10-25 08:32:01"),
         # daylight saving time has begun
@@ -130,12 +130,12 @@ def test_recurrence_matches_expected_periods(text, expected):
         ("|||WEEKLY|||TH,FR,SA", "2026-06-04", "2026-06-07"),
     ],
 )
-def test_recurrence_is_accurate_to_the_second(text, begins, ends):
+def test_recurrence_is_accurate_to_the_second(text, start, ends):
     zone = "America/Kentucky/Louisville"
-    holds, second = parse_timerec(f"{zone}|{text}"), timedelta(seconds=1)
-    first, last = (datetime.fromisoformat(t).replace(tzinfo=ZoneInfo(zone)) for t in (begins, ends))
+    matches, second = parse_timerec(f"{zone}|{text}"), timedelta(seconds=1)
+    first, last = (datetime.fromisoformat(t).replace(tzinfo=ZoneInfo(zone)) for t in (start, ends))
     moments = (first - second, first, last - second, last)
-    assert [holds(moment.astimezone(UTC)) for moment in moments] == [False, True, True, False]
+    assert [matches(instant.astimezone(UTC)) for instant in moments] == [False, True, True, False]
 
 
 @pytest.mark.parametrize("month", [1, 7])
@@ -143,11 +143,11 @@ def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
     try:
-        holds = parse_timerec("20260105T080000|20260105T180000||DAILY")
+        matches = parse_timerec("20260105T080000|20260105T180000||DAILY")
         day = [
             datetime(2026, month, 5, hour, tzinfo=ZoneInfo("Europe/Berlin")) for hour in range(24)
         ]
-        assert [now.hour for now in day if holds(now)] == list(range(8, 18))
+        assert [now.hour for now in day if matches(now)] == list(range(8, 18))
         assert all(map(parse_timerec("||||MONTHLY||||5"), day))
         once = parse_timerec(f"20251005T080000|2026{month:02}05T180000")
         nights = parse_timerec("20250330T000000|20250330T060000||DAILY")  # that night was shorter
@@ -158,7 +158,7 @@ def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("text", "mistake"),
+    ("text", "error"),
     [
         ("Europe/Nowhere|20260101T000000", "unknown time zone"),
         ("/Europe/Berlin|20260101T000000", "unknown time zone"),
@@ -185,8 +185,8 @@ def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
         ("20260101T000000||||||||||6", "no freq"),
     ],
 )
-def test_invalid_recurrence_error_names_the_problem(text, mistake):
-    with pytest.raises(ValueError, match=mistake):
+def test_invalid_recurrence_error_names_the_problem(text, error):
+    with pytest.raises(ValueError, match=error):
         parse_timerec(text)
 
 
@@ -204,9 +204,11 @@ def test_invalid_recurrence_error_names_the_problem(text, mistake):
 def test_impossible_date_is_not_searched_indefinitely(text, monkeypatch):
     """A full search would cost the timekeeper several seconds every minute."""
     never, years = parse_timerec(f"UTC|20260101T000000||1H|{text}"), [2026]
-    turn = rrule._iterinfo.rebuild
+    rebuild = rrule._iterinfo.rebuild
     monkeypatch.setattr(
-        rrule._iterinfo, "rebuild", lambda *given: (years.append(given[1]), turn(*given))
+        rrule._iterinfo,
+        "rebuild",
+        lambda *arguments: (years.append(arguments[1]), rebuild(*arguments)),
     )
     assert not never(LEAP_MONDAY)
     assert max(years) < 2100
@@ -221,12 +223,12 @@ def test_new_route_snapshot_reloads_its_recurrences():
     source: Any = SimpleNamespace()
     timekeeper = TimerecFlagUpdater()
     for text, expected in (("UTC|20440229", True), ("UTC|20440301", False)):
-        holds = dict.fromkeys(range(3), not expected)
+        matches = dict.fromkeys(range(3), not expected)
         source.snapshot = SimpleNamespace(
-            is_time_window_active=holds.get, set_time_window_active=holds.__setitem__
+            is_time_window_active=matches.get, set_time_window_active=matches.__setitem__
         )
         source.table_data = {"times": [text, f"!{text}", text]}
         timekeeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
         source.table_data = None  # they are read once, not each second
         timekeeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
-        assert holds == {0: expected, 1: not expected, 2: expected}
+        assert matches == {0: expected, 1: not expected, 2: expected}

@@ -20,14 +20,14 @@ from proxy.gateways.routes import (
 
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_command_overrides_carrier_state(is_enabled: bool) -> None:
-    book = RouteTable.create_table_file(None, {(0, b"49"): b""}, 0, b"")
+    route_table = RouteTable.create_table_file(None, {(0, b"49"): b""}, 0, b"")
     rules = [
         DynamicRoutingRule(1, 0, NO_TIME_RECURRENCE, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])
     ]
     gateways = {"gw1": Gateway(GatewayEntry("gw1", "sip:192.0.2.1"), 0)}
     carriers = {"c1": Carrier(not is_enabled, False, "", [("gone", 1), ("gw1", 1)])}
     router = DynamicRouter(
-        book, gateways, carriers, {}, lambda value: rules, lambda name: is_enabled
+        route_table, gateways, carriers, {}, lambda value: rules, lambda name: is_enabled
     )
     assert bool(router.select_gateways("4930", 0, random.random)) is is_enabled
 
@@ -47,22 +47,22 @@ def test_domain_specific_group_0_overrides_group_for_all_domains() -> None:
     ("order", "names"), [("", ["a", "b"]), (WEIGHTED_ORDER_LETTER, ["b", "a"])]
 )
 def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None:
-    book, rule = (
+    route_table, rule = (
         RouteTable.create_table_file(None, {(0, b""): b""}, 0, b""),
         DynamicRoutingRule(1, 0, NO_TIME_RECURRENCE, "", [("#c", 1)]),
     )
     gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
     carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
-    router = DynamicRouter(book, gateways, carriers, {}, lambda value: [rule])
+    router = DynamicRouter(route_table, gateways, carriers, {}, lambda value: [rule])
     assert [member.name for member in router.select_gateways("1", 0, lambda: 0.5).members] == names
 
 
 def test_maximum_length_prefix_is_found_at_end_of_large_route_table() -> None:
     longest = b"4" * MAX_PREFIX_DIGITS
-    book = RouteTable.create_table_file(
+    route_table = RouteTable.create_table_file(
         None, {(0, b"1"): bytes(1 << 20), (0, longest): b"last"}, 0, b""
     )
-    assert [*book.matching_prefixes(0, longest + b"4")] == [(longest, b"last")]
+    assert [*route_table.matching_prefixes(0, longest + b"4")] == [(longest, b"last")]
 
 
 def test_zero_weight_is_ordered_last() -> None:
@@ -83,11 +83,11 @@ def test_second_choice_is_drawn_by_remaining_weights() -> None:
 
 
 def test_leading_plus_signs_are_ignored_in_lookup() -> None:
-    book, rule = (
+    route_table, rule = (
         RouteTable.create_table_file(None, {(7, b"49"): b""}, 0, b""),
         DynamicRoutingRule(1, 0, NO_TIME_RECURRENCE, "", []),
     )
-    router = DynamicRouter(book, {}, {}, {}, lambda value: [rule])
+    router = DynamicRouter(route_table, {}, {}, {}, lambda value: [rule])
     assert [router.find_rule("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [
         ("49", rule)
     ] * 3

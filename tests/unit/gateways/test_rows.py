@@ -125,13 +125,13 @@ def test_every_column_affects_the_result(table: str, column: str) -> None:
     row = {name: values[0] for name, values in COLUMNS[table].items()}
     other = row | {column: COLUMNS[table][column][1]}
     reader = GatewayRowParser()
-    said = [reader.parse_gateway_sets(table, [each]) for each in (row, other)]
+    results = [reader.parse_gateway_sets(table, [each]) for each in (row, other)]
     assert not reader.errors
-    assert said[0] != said[1]
+    assert results[0] != results[1]
 
 
 @pytest.mark.parametrize(
-    ("table", "said", "found"),
+    ("table", "given", "expected"),
     [
         ("dispatcher", {"destination": "sip:a"}, {"name": "ds1", "priority": 0}),
         (
@@ -143,25 +143,28 @@ def test_every_column_affects_the_result(table: str, column: str) -> None:
     ],
 )
 def test_omitted_columns_get_opensips_defaults(
-    table: str, said: dict[str, str], found: dict[str, Any]
+    table: str, given: dict[str, str], expected: dict[str, Any]
 ) -> None:
-    made = METADATA.tables[table]
+    schema = METADATA.tables[table]
     with create_engine("sqlite://").begin() as connection:
-        made.create(connection)
-        connection.execute(made.insert().values(said))
-        (row,) = connection.execute(made.select()).mappings()
-    assert only_gateway(table, dict(row)) == GatewayEntry(uri="sip:a", number=1, **found)
+        schema.create(connection)
+        connection.execute(schema.insert().values(given))
+        (row,) = connection.execute(schema.select()).mappings()
+    assert only_gateway(table, dict(row)) == GatewayEntry(uri="sip:a", number=1, **expected)
 
 
 def test_sloppy_but_unambiguous_values_are_accepted() -> None:
-    assert only_gateway("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri == "sip:192.0.2.70"
+    assert (
+        only_gateway("dr_gateways", {**GATEWAY, "address": "<sip:192.0.2.70>"}).uri
+        == "sip:192.0.2.70"
+    )
     row = {**GATEWAY, "gwid": "X" * MAX_GATEWAY_NAME_BYTES, "pri_prefix": 0, "strip": " +2 "}
     entry = only_gateway("dr_gateways", row)
     assert (entry.name, entry.prefix, entry.strip) == (row["gwid"], "0", 2)
     carrier = {"id": 1, "carrierid": " c1 ", "gwlist": "gw1 = 3; gw2; gw1=0", "sort_alg": "weight"}
     rows = [carrier | {"attrs": "x", "state": 2, "flags": 4}, carrier | {"carrierid": "c\x07"}]
-    found = GatewayRowParser().parse_carriers(rows, {"gw1", "gw2"})
-    assert found == {"c1": (True, False, "W", [("gw1", 3), ("gw2", 1), ("gw1", 0)], "x")}
+    carriers = GatewayRowParser().parse_carriers(rows, {"gw1", "gw2"})
+    assert carriers == {"c1": (True, False, "W", [("gw1", 3), ("gw2", 1), ("gw1", 0)], "x")}
     reader = GatewayRowParser()
     assert reader.parse_carriers([carrier | {"gwlist": None}], set())["c1"].gateway_names == []
     users = [{"id": 4, "username": "Bob", "groupid": 0}, {"id": 5, "groupid": None}]
@@ -183,9 +186,11 @@ def test_gateway_in_opensips_probing_state_stays_enabled() -> None:
 
 
 def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
-    said = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": PROBE_ALWAYS}
-    row = {"id": 13, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
-    assert only_gateway("load_balancer", row) == GatewayEntry("lb13", "sip:192.0.2.5", calls=30, **said)
+    expected = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": PROBE_ALWAYS}
+    row = {"id": 13, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": expected["resource"]}
+    assert only_gateway("load_balancer", row) == GatewayEntry(
+        "lb13", "sip:192.0.2.5", calls=30, **expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -229,11 +234,11 @@ def test_invalid_row_is_reported_and_other_rows_are_loaded(
 ) -> None:
     reader = GatewayRowParser(LISTENERS)
     good = {"dispatcher": KAMAILIO, "load_balancer": {"id": 1, "dst_uri": "a", "resources": "a=1"}}
-    found = reader.parse_gateway_sets(table, [good.get(table, GATEWAY), row])
-    assert sum(map(len, found.values())) == 1
-    (mistake,) = reader.errors
-    assert mistake[:2] == (table, 7)
-    assert reason in mistake.reason
+    sets = reader.parse_gateway_sets(table, [good.get(table, GATEWAY), row])
+    assert sum(map(len, sets.values())) == 1
+    (error,) = reader.errors
+    assert error[:2] == (table, 7)
+    assert reason in error.reason
 
 
 def test_socket_of_another_node_falls_back_to_default_listener():
@@ -289,12 +294,14 @@ def test_formatted_prefix_is_normalised_to_digits(written: str | None, digits: s
 
 def test_each_of_many_rules_is_found() -> None:
     rules = {(group, b"%d" % (7 * n)): b"%d" % n for group in (0, 3) for n in range(900)}
-    book = RouteTable.create_table_file(None, rules, 1, b"text")
-    assert {key: book.lookup_prefix(*key) for key in rules} == rules
-    assert [book.lookup_prefix(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
-    assert book.extra_data == b"text"
-    few = RouteTable.create_table_file(None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b"")
-    assert few.lookup_prefix(0, b"8") is None
+    route_table = RouteTable.create_table_file(None, rules, 1, b"text")
+    assert {key: route_table.lookup_prefix(*key) for key in rules} == rules
+    assert [route_table.lookup_prefix(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
+    assert route_table.extra_data == b"text"
+    small_table = RouteTable.create_table_file(
+        None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b""
+    )
+    assert small_table.lookup_prefix(0, b"8") is None
 
 
 @pytest.mark.parametrize("written", ["+44 (0)20", "33.0", "4.93E+10", "33;34", "ü", "a,b"])
@@ -308,10 +315,10 @@ def router(
 ) -> DynamicRouter:
     reader = GatewayRowParser()
     names = {"gw1", "gw2", "gw3"}
-    found = reader.parse_carriers(carriers or [], names)
+    parsed_carriers = reader.parse_carriers(carriers or [], names)
     rows = [{"ruleid": n, "groupid": "0", "priority": 0, **rule} for n, rule in enumerate(rules)]
-    book = RouteTable.create_table_file(
-        None, reader.parse_rules(rows, names, found), len(reader.time_recurrences), b"{}"
+    route_table = RouteTable.create_table_file(
+        None, reader.parse_rules(rows, names, parsed_carriers), len(reader.time_recurrences), b"{}"
     )
     assert not reader.errors, reader.errors
     gateways = {name: Gateway(GatewayEntry(name, f"sip:{name}"), 0) for name in sorted(names)}
@@ -320,11 +327,14 @@ def router(
         [{"username": name, "domain": domain, "groupid": 3} for name, domain in domains.items()]
         + [{"username": "bob", "groupid": "4,5"}]  # ambiguous group
     )
-    return DynamicRouter(book, gateways, found, users, decode_routing_rules)
+    return DynamicRouter(route_table, gateways, parsed_carriers, users, decode_routing_rules)
 
 
-def route_names(found: DynamicRouter, number: str, group: int = 0) -> list[str]:
-    return [member.name for member in found.select_gateways(number, group, random.random).members]
+def route_names(dynamic_router: DynamicRouter, number: str, group: int = 0) -> list[str]:
+    return [
+        member.name
+        for member in dynamic_router.select_gateways(number, group, random.random).members
+    ]
 
 
 def test_longest_currently_active_prefix_wins() -> None:
@@ -345,14 +355,17 @@ def test_longest_currently_active_prefix_wins() -> None:
     assert route_names(dynamic_router, "1") == ["gw3"]
     assert route_names(dynamic_router, "1", 3) == []
     assert not dynamic_router.select_gateways("1", 3, random.random)
-    asked = ("a.example", "a.example.", "b.example")
-    assert [dynamic_router.find_caller_group("bob", domain) for domain in asked] == [3, 3, 0]
-    assert [dynamic_router.find_caller_group("carol", domain) for domain in asked] == [3, 3, 3]
+    domains = ("a.example", "a.example.", "b.example")
+    assert [dynamic_router.find_caller_group("bob", domain) for domain in domains] == [3, 3, 0]
+    assert [dynamic_router.find_caller_group("carol", domain) for domain in domains] == [3, 3, 3]
 
 
 def test_prefix_with_plus_takes_precedence_over_same_digits() -> None:
     dynamic_router = router([{"prefix": "+49", "gwlist": "gw1"}, {"prefix": "49", "gwlist": "gw2"}])
-    assert [route_names(dynamic_router, number) for number in ("+4930", "4930")] == [["gw1"], ["gw2"]]
+    assert [route_names(dynamic_router, number) for number in ("+4930", "4930")] == [
+        ["gw1"],
+        ["gw2"],
+    ]
 
 
 def test_each_time_recurrence_is_evaluated_separately() -> None:
@@ -376,8 +389,8 @@ def test_carrier_expands_to_its_gateway_list() -> None:
 def test_gwlist_drops_only_unknown_gateways() -> None:
     reader = GatewayRowParser(names=["gw9"])  # defined in another table
     carriers = [{"id": 4, "carrierid": "c1", "gwlist": "gw9, gw2"}]
-    found = reader.parse_carriers(carriers, {"gw1", "gw2"})
-    assert (found["c1"].gateway_names, found["c1"].order) == ([("gw2", 1)], "N")
+    parsed = reader.parse_carriers(carriers, {"gw1", "gw2"})
+    assert (parsed["c1"].gateway_names, parsed["c1"].order) == ([("gw2", 1)], "N")
     rows = [
         {"ruleid": 5, "groupid": "0,", "prefix": "1", "gwlist": "gw9=5,gw1=3,#c2,#c1"},
         {"ruleid": 6, "groupid": " 0 ; 3000000000", "prefix": "1", "gwlist": "gw2", "priority": 7},
@@ -389,7 +402,7 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
         {"ruleid": 9, "groupid": "0", "prefix": "1" * (MAX_PREFIX_DIGITS + 1), "gwlist": "gw1"},
         {"ruleid": 10, "groupid": "0", "prefix": "3", "gwlist": "gw1", "timerec": "never"},
     ]
-    rules = reader.parse_rules(rows, {"gw1", "gw2"}, found)
+    rules = reader.parse_rules(rows, {"gw1", "gw2"}, parsed)
     assert [rule.destinations for rule in decode_routing_rules(rules[0, b"1"])] == [
         [["gw2", 1]],
         [["gw1", 1]],
@@ -412,10 +425,10 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
 def test_rule_with_several_groups_is_sorted_by_priority_in_each() -> None:
     rows = [{"ruleid": n, "priority": n, "groupid": "1,2,3", "gwlist": "gw1"} for n in range(4)]
     rules = GatewayRowParser().parse_rules(rows, {"gw1"}, ())
-    found = {
+    priorities = {
         key: [rule.priority for rule in decode_routing_rules(text)] for key, text in rules.items()
     }
-    assert found == {(group, b""): [3, 2, 1, 0] for group in (1, 2, 3)}
+    assert priorities == {(group, b""): [3, 2, 1, 0] for group in (1, 2, 3)}
 
 
 def test_gateways_beyond_capacity_are_reported() -> None:
@@ -452,10 +465,14 @@ def test_registrant_row_is_read_completely() -> None:
     wrong |= dict.fromkeys(uris, "sip:a b")
     rows = [row | {"id": at, name: wrong[name]} for at, name in enumerate(wrong, 5)]
     ((entry,),) = reader.parse_gateway_sets("registrant", [row, *rows]).values()
-    assert [mistake.row for mistake in reader.errors] == [each["id"] for each in rows]
+    assert [error.row for error in reader.errors] == [each["id"] for each in rows]
     assert (entry.enabled, only_gateway("registrant", row | {"state": 2}).enabled) == (True, False)
-    usual = only_gateway("registrant", row | {"expiry": None, "proxy": None})
-    assert (usual.register, usual.uri, usual.number) == (3_600, row["registrar"], 4)
+    with_defaults = only_gateway("registrant", row | {"expiry": None, "proxy": None})
+    assert (with_defaults.register, with_defaults.uri, with_defaults.number) == (
+        3_600,
+        row["registrar"],
+        4,
+    )
     assert only_gateway("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
     assert (entry.uri, entry.registrar, entry.tag) == (row["proxy"], row["registrar"], "vip")
     assert (entry.name, entry.username, entry.password) == ("reg4", "4E+1us", "4.9E+3")
@@ -509,13 +526,14 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
     gateway = Gateway(entry, 0)
     expected = (*numbers, "uri", "prefix", "socket", "attrs", "username", "password", "our_name")
     for name in expected:
-        found, said = getattr(gateway, name), getattr(entry, name)
-        assert (found.decode() if isinstance(found, bytes) else found) == said
+        actual, said = getattr(gateway, name), getattr(entry, name)
+        assert (actual.decode() if isinstance(actual, bytes) else actual) == said
 
 
 def test_dispatcher_gateways_are_ordered_by_priority() -> None:
     rows = [
-        only_gateway("dispatcher", {**OPENSIPS, "id": at, "priority": at}).legacy_fields for at in (2, 9, 5)
+        only_gateway("dispatcher", {**OPENSIPS, "id": at, "priority": at}).legacy_fields
+        for at in (2, 9, 5)
     ]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}
     group = build_gateway_set_definitions(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]

@@ -46,14 +46,16 @@ def test_released_columns_do_not_move():
     )
     assert counters.COLUMN_BY_NAME["core:rcv_requests"] == 0
     assert counters.COLUMN_BY_NAME["sipherd:upgrades_failed"] == 162
-    assert [counters.column_of(place) for place in (255, 256)] == [255, 1_576]
+    assert [counters.column_of(column) for column in (255, 256)] == [255, 1_576]
     steps = [100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000]
     assert [*measures.HISTOGRAM_BUCKET_BOUNDS_US] == [*steps, 250_000, 500_000, 1_000_000]
 
 
 def test_gauges_are_exactly_the_per_process_current_values():
     """All other columns are totals, which outlive the process."""
-    loads = {f"load:load{minutes}{of}" for minutes in ("", "1m", "10m") for of in ("", "-all")}
+    loads = {
+        f"load:load{minutes}{suffix}" for minutes in ("", "1m", "10m") for suffix in ("", "-all")
+    }
     others = {"tm:inuse_transactions", "shmem:max_used_size", "sipherd:streams_open"}
     others |= {"sipherd:certificate_days_left", "sipherd:webhook_waiting"}
     gauges = {name for name, column in counters.COLUMN_BY_NAME.items() if column in counters.GAUGES}
@@ -79,8 +81,8 @@ def test_every_counter_is_counted_somewhere():
     root = Path(__file__).resolve().parents[3]
     sources = [*root.glob("proxy/**/*.py"), *root.glob("workers/**/*.py")]
     text = "\n".join(path.read_text() for path in sources if path.name != "counters.py")
-    words = set(re.findall(r"\w+", text))
+    identifiers = set(re.findall(r"\w+", text))
     by_class = {name for name in columns() if re.match(r"(SL|TM)_\dXX_", name)}
     by_name = {name for name, column in columns().items() if column in REJECTION_COUNTERS.values()}
-    assert {"SL_CLASS_REPLIES", "TM_CLASS_TRANSACTIONS"} <= words
-    assert sorted(columns().keys() - words - by_class - by_name) == []
+    assert {"SL_CLASS_REPLIES", "TM_CLASS_TRANSACTIONS"} <= identifiers
+    assert sorted(columns().keys() - identifiers - by_class - by_name) == []

@@ -69,8 +69,8 @@ def loaded_shedder(delays: list[float], offered: dict[int, int]) -> LoadShedder:
 class Queue:
     """A simulated worker queue, in seconds of work: `load` is offered and 1 is served."""
 
-    def __init__(self, found: LoadShedder) -> None:
-        self.shedder = found
+    def __init__(self, load_shedder: LoadShedder) -> None:
+        self.shedder = load_shedder
         self.now = 0.0
         self.waiting = 0.0
         self.number = 0
@@ -94,12 +94,12 @@ class Queue:
 
 
 @given(DELAYS, DRAWS, st.booleans())
-def test_established_traffic_is_never_shed(delays, drawn, late):
+def test_established_traffic_is_never_shed(delays, hash_value, late):
     load_shedder = loaded_shedder(delays, {KIND_NEW_INVITE: 3, KIND_OPTIONS: 1})
     load_shedder.is_too_old_to_reject = late
-    assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, drawn) == VERDICT_ADMIT
+    assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, hash_value) == VERDICT_ADMIT
     # nor is an unknown kind
-    assert load_shedder.decide_admission(REQUEST_KIND_COUNT, drawn) == VERDICT_ADMIT
+    assert load_shedder.decide_admission(REQUEST_KIND_COUNT, hash_value) == VERDICT_ADMIT
 
 
 @given(DELAYS, st.dictionaries(st.sampled_from(ORDER), st.integers(0, 5)))
@@ -124,9 +124,9 @@ def test_less_important_requests_are_shed_first(delays, offered):
 
 @given(st.lists(st.floats(0, 1), min_size=60, max_size=60), st.floats(0, 0.5))
 def test_longer_queues_shed_more(delays, more):
-    less = loaded_shedder(sorted(delays), {KIND_NEW_INVITE: 1})
+    lighter = loaded_shedder(sorted(delays), {KIND_NEW_INVITE: 1})
     longer = loaded_shedder([delay + more for delay in sorted(delays)], {KIND_NEW_INVITE: 1})
-    assert longer.shed_fraction >= less.shed_fraction - 1e-9
+    assert longer.shed_fraction >= lighter.shed_fraction - 1e-9
 
 
 def test_maximum_pressure_sheds_all_new_requests():
@@ -155,12 +155,12 @@ def test_pressure_follows_the_delay_and_its_change_and_then_decays():
     rise = 1.25 * 0.02  # per 0.1 s at 20 ms above the target
     first = rise + 5 * (0.03 - 0.008)
     left = first + 2 * rise - 1.25 * 0.01 - 5 * 0.03
-    course = [
+    steps = [
         *((0.0, 0, False), (0.008, 0, False), (0.008, 0, False)),  # below the target, though rising
         *((0.03, 0, True), (0.03, first, True), (0.03, first + rise, True)),
         *((0.03, first + 2 * rise, True), (0.0, left, True), (0.0, 0.93 * left - 0.0125, True)),
     ]
-    for number, (standing, pressure, is_active) in enumerate(course, 1):
+    for number, (standing, pressure, is_active) in enumerate(steps, 1):
         load_shedder.observe_queue_delay(standing, standing, number / 10)
         assert (load_shedder.shed_fraction, load_shedder.is_shedding) == (
             pytest.approx(pressure),
@@ -216,13 +216,13 @@ def test_rejection_responses_are_rate_limited():
     load_shedder = shedder(max_reject_rate=100.0)
     queue = Queue(load_shedder)
     queue.run(2, 3.0)
-    said = [
+    decisions = [
         load_shedder.decide_admission(KIND_NEW_INVITE, shedding_hash(b"%064d" % n, 1))
         for n in range(10_000)
     ]
     # Of 2,000 requests per second two thirds are shed, and 100 of those get a response.
-    assert 0.04 < said.count(VERDICT_REJECT) / (10_000 - said.count(VERDICT_ADMIT)) < 0.16
-    assert said.count(VERDICT_DROP) > 4_000
+    assert 0.04 < decisions.count(VERDICT_REJECT) / (10_000 - decisions.count(VERDICT_ADMIT)) < 0.16
+    assert decisions.count(VERDICT_DROP) > 4_000
 
 
 def test_kernel_drops_count_as_shed_requests():
@@ -340,19 +340,19 @@ LOADS = st.floats(0, 1)
 
 
 def test_ten_percent_overload_adds_2_5_percent_drop_rate_per_second():
-    course, rates = PidControllerState(), []
+    state, rates = PidControllerState(), []
     for _ in range(4):
-        rate, course = run_pid_step(PidGains(), 0.5, 0.6, course)
+        rate, state = run_pid_step(PidGains(), 0.5, 0.6, state)
         rates.append(rate)
     assert rates == [250, 500, 750, 1000]
 
 
 def test_load_below_the_target_drops_nothing_and_causes_no_windup():
-    course = PidControllerState(-0.01)  # left from a slight earlier overload
+    state = PidControllerState(-0.01)  # left from a slight earlier overload
     for _ in range(1000):
-        rate, course = run_pid_step(PidGains(), 0.9, 0.1, course)
+        rate, state = run_pid_step(PidGains(), 0.9, 0.1, state)
         assert rate == 0
-    assert run_pid_step(PidGains(), 0.5, 1.0, course)[0] == 1250
+    assert run_pid_step(PidGains(), 0.5, 1.0, state)[0] == 1250
 
 
 def test_second_gain_is_proportional_and_third_is_derivative():
@@ -361,31 +361,31 @@ def test_second_gain_is_proportional_and_third_is_derivative():
         == 1_000
     )
     gains = PidGains(0.0, 0.0, -100.0)
-    rate, course = run_pid_step(gains, 0.5, 0.6, PidControllerState())
-    assert (rate, run_pid_step(gains, 0.5, 0.6, course)[0]) == (1_000, 0)
+    rate, state = run_pid_step(gains, 0.5, 0.6, PidControllerState())
+    assert (rate, run_pid_step(gains, 0.5, 0.6, state)[0]) == (1_000, 0)
 
 
 def test_controller_recovers_at_once_from_dropping_everything():
-    course = PidControllerState()
+    state = PidControllerState()
     for _ in range(1000):
-        rate, course = run_pid_step(PidGains(), 0.1, 1.0, course)
+        rate, state = run_pid_step(PidGains(), 0.1, 1.0, state)
     assert rate == DROP_RATE_100_PERCENT
-    assert run_pid_step(PidGains(), 0.5, 0.4, course)[0] < DROP_RATE_100_PERCENT
+    assert run_pid_step(PidGains(), 0.5, 0.4, state)[0] < DROP_RATE_100_PERCENT
 
 
 @given(st.lists(LOADS, max_size=60), LOADS, st.floats(-1e6, 1e6), st.floats(-1e6, 1e6))
 def test_drop_rate_stays_in_range_for_any_gains(loads, target, ki, kp):
-    course = PidControllerState()
+    state = PidControllerState()
     for load in loads:
-        rate, course = run_pid_step(PidGains(ki, kp, 0.0), target, load, course)
+        rate, state = run_pid_step(PidGains(ki, kp, 0.0), target, load, state)
         assert 0 <= rate <= DROP_RATE_100_PERCENT
 
 
 def test_a_controller_settles_where_the_load_is_on_target():
     """The load follows what is admitted; the offered load is twice the target."""
-    course, rate = PidControllerState(), 0
+    state, rate = PidControllerState(), 0
     for _ in range(200):
-        rate, course = run_pid_step(PidGains(), 0.5, 1.0 - rate / DROP_RATE_100_PERCENT, course)
+        rate, state = run_pid_step(PidGains(), 0.5, 1.0 - rate / DROP_RATE_100_PERCENT, state)
     assert abs(rate - DROP_RATE_100_PERCENT / 2) < 200
 
 

@@ -40,8 +40,8 @@ def test_a_source_is_an_address_or_a_network(address, text):
 def test_source_from_a_sockaddr_matches_source_from_text(host):
     address = parse_address(host.encode(), 5060)
     assert source_key_from_sockaddr(address.sockaddr) == parse_source_key(host)
-    named = address_with_transport(address, TLS, 7, b"sip.example.com")
-    assert source_key_from_sockaddr(named.sockaddr) == parse_source_key(host)
+    with_name = address_with_transport(address, TLS, 7, b"sip.example.com")
+    assert source_key_from_sockaddr(with_name.sockaddr) == parse_source_key(host)
 
 
 @pytest.mark.parametrize("text", ["", "example.com", "192.0.2.1/24", "192.0.2.1:5060", "1"])
@@ -63,8 +63,8 @@ def test_trusted_networks():
         assert parse_source_key(other) not in trusted, other
     assert parse_source_key("10.0.0.1") not in TrustedNetworks([])
     mapped = TrustedNetworks([ipaddress.ip_network("::ffff:10.0.0.0/104")])
-    found = [
+    is_trusted = [
         parse_source_key(each) in mapped for each in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")
     ]
-    assert found == [True, True, False, False]
+    assert is_trusted == [True, True, False, False]
     assert parse_source_key("::1") in TrustedNetworks([ipaddress.ip_network("::1/128")])

@@ -89,9 +89,9 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
     from loadtests.nodes import counted_streams
     from loadtests.nodes.counted_worker import ValgrindCounter
 
-    asked: list[int] = []
+    counts: list[int] = []
     monkeypatch.setattr(
-        ValgrindCounter, "send_client_request", lambda _, request: asked.append(request)
+        ValgrindCounter, "send_client_request", lambda _, request: counts.append(request)
     )
     for loop in (counted_streams.worker_loop, counted_streams.event_loop):
         monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
@@ -100,5 +100,5 @@ def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
         counted_streams.run_batches(world, mode, 1)
     finally:
         world.close()
-    assert asked[-1] == ValgrindCounter.STOP_INSTRUMENTATION_REQUEST
-    assert asked.count(ValgrindCounter.TOGGLE_COLLECT_REQUEST) % 2 == 0
+    assert counts[-1] == ValgrindCounter.STOP_INSTRUMENTATION_REQUEST
+    assert counts.count(ValgrindCounter.TOGGLE_COLLECT_REQUEST) % 2 == 0

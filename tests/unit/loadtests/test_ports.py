@@ -14,8 +14,8 @@ def _small_port_range(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_ports_are_not_reused_soon():
-    found = [ports.free_port() for _ in range(20)]
-    assert len(set(found)) == 20
+    allocated = [ports.free_port() for _ in range(20)]
+    assert len(set(allocated)) == 20
 
 
 def test_consecutive_ports_are_found_after_all_were_handed_out():

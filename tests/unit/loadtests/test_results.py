@@ -15,13 +15,13 @@ from loadtests.results.samples import (
 
 
 def run() -> Timeline:
-    course = Timeline()
+    timeline = Timeline()
     for number in range(100):
-        course.record_operation(0.2, float(number), failed=number == 7)
-    course.record_operation(3.9, 5.0, failed=True)
-    course.record_operation(3.2, 7.0, failed=False)  # an earlier timestamp from another greenlet
-    course.finish_current_second()
-    return course
+        timeline.record_operation(0.2, float(number), failed=number == 7)
+    timeline.record_operation(3.9, 5.0, failed=True)
+    timeline.record_operation(3.2, 7.0, failed=False)  # an earlier timestamp from another greenlet
+    timeline.finish_current_second()
+    return timeline
 
 
 def test_results_are_grouped_by_second():
@@ -33,12 +33,12 @@ def test_results_are_grouped_by_second():
 
 @pytest.mark.skipif(find_spec("matplotlib") is None, reason="needs matplotlib, of the extra `load`")
 def test_chart_is_a_png(tmp_path):
-    course = run()
-    draw_timeline(course, tmp_path / "run.png", "a run")
+    timeline = run()
+    draw_timeline(timeline, tmp_path / "run.png", "a run")
     plain = (tmp_path / "run.png").read_bytes()
     assert plain.startswith(b"\x89PNG")
-    course.stats_per_second.append(PerSecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
-    draw_timeline(course, tmp_path / "run.png", "a run")
+    timeline.stats_per_second.append(PerSecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
+    draw_timeline(timeline, tmp_path / "run.png", "a run")
     assert len((tmp_path / "run.png").read_bytes()) > len(plain), (
         "the chart has an extra panel for events"
     )
@@ -68,10 +68,10 @@ def test_growth_is_zero_with_too_few_points():
 
 
 def test_growth_uses_the_second_half_and_only_continuous_processes():
-    begun = [sample(float(at), worker=1_000 * at) for at in range(10)]
+    samples = [sample(float(at), worker=1_000 * at) for at in range(10)]
     later = [sample(float(at), worker=10_000, other=7) for at in range(10, 19)]
     assert second_half_growth_by_key(
-        [*begun, *later, sample(19.0, worker=10_000)], lambda s: s.memory_by_process
+        [*samples, *later, sample(19.0, worker=10_000)], lambda s: s.memory_by_process
     ) == {"worker": 0}
     assert second_half_growth_by_key(later, lambda s: s.open_fds_by_process) == {
         "worker": 0,

@@ -133,20 +133,20 @@ def test_digest_as_in_rfc_7616(algorithm):
 
 
 def test_challenge_with_an_unknown_algorithm_is_not_accepted():
-    answer = (
+    challenge = (
         b'SIP/2.0 407 No\r\nProxy-Authenticate: Digest realm="x", nonce="y", algorithm=X\r\n\r\n'
     )
-    assert not Credentials("a", "b").store_challenge(Packet(answer))
+    assert not Credentials("a", "b").store_challenge(Packet(challenge))
 
 
 def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
     """Return the callee's 200 OK, record-routed through two proxies."""
     routes = "Record-Route: <sip:p2;lr>, <sip:p1;lr>\r\n"
     invite = Packet(text.replace("Max-Forwards", f"{routes}Max-Forwards", 1).encode())
-    answer = build_response(
+    challenge = build_response(
         socket_at(address), invite, "200 OK", "totag", contact=f"<sip:b@{address}>"
     )
-    return Packet(answer.encode())
+    return Packet(challenge.encode())
 
 
 def test_ack_and_bye_follow_the_route_set(call):

@@ -137,8 +137,10 @@ def test_patching_is_encoding_with_those_fields_changed():
     two.version, two.expires, two.cseq, two.modified = 99 << 16, 3_000, 6, 1_500
     two.methods, two.origin = 5951, 7
     for two.q in (500, 0, -1):
-        made = copy_with_refreshed_binding(payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7)
-        assert made == encode([binding, two])
+        patched = copy_with_refreshed_binding(
+            payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7
+        )
+        assert patched == encode([binding, two])
 
 
 def test_a_contact_is_found_by_its_bytes():
@@ -232,11 +234,11 @@ def test_q_value_is_formatted_per_the_grammar(q, text):
 
 
 def test_contact_lines():
-    binding, two, gone = phone(), phone(), phone()
+    binding, two, expired = phone(), phone(), phone()
     binding.q, binding.reg_id = 500, 70_000
     two.contact, two.instance, two.expires = b"sip:bob@198.51.100.2", b"", 0
-    gone.expires = 1_000
-    assert contact_lines(encode([binding, two, gone]), 3, 1_000) == (
+    expired.expires = 1_000
+    assert contact_lines(encode([binding, two, expired]), 3, 1_000) == (
         b"Contact: <sip:alice@192.168.1.10:5060;transport=udp;ob>;q=0.5;expires=1000"
         b';+sip.instance="<urn:uuid:f81d4fae-7dec-11d0-a765-00a0c91e6bf6>";reg-id=70000\r\n'
         b"Contact: <sip:bob@198.51.100.2>;expires=3600\r\n"

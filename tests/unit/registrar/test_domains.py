@@ -18,16 +18,16 @@ from tests.unit.registrar.conftest import NOW, contact, register
 
 @pytest.fixture
 def domains():
-    made = Domains(
+    local_domains = Domains(
         [b"192.0.2.1", b"Example.com", b"2001:db8::1", b"example.org.", b"pbx1", b"berlin.lan2"],
         machine_host_names=[b"sip1.example.net", b"example.org", b"sip.sub.net"],
     )
     listed = (b" Listed.NET. ", None, b"0"), (b"192.0.2.9", None, b""), (None, b"", b"1")
-    made.load_rows(
+    local_domains.load_rows(
         [*listed, (b"sub.net", b"x", b"2"), (b"null.net", None, None), (b"no.net", b"", b"")]
     )
-    assert b"" not in made.served
-    return made
+    assert b"" not in local_domains.served
+    return local_domains
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
 
 
 @pytest.mark.parametrize(
-    ("names", "apart", "called", "keys"),
+    ("names", "use_domain", "uri", "keys"),
     [
         ([b"example.com", b"example.org"], True, b"sip:bob@example.com", []),
         ([b"example.com", b"example.org"], False, b"sip:bob@example.com", [b"bob@example.org"]),
@@ -100,8 +100,8 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
         ([b"example.com", b"192.0.2.1"], True, b"sip:bob@192.0.2.1", [b"bob@192.0.2.1"]),
     ],
 )
-def test_alternative_aors_in_other_domains(names, apart, called, keys):
-    assert Domains(names, apart).fallback_aors(parse_uri(called)) == keys
+def test_alternative_aors_in_other_domains(names, use_domain, uri, keys):
+    assert Domains(names, use_domain).fallback_aors(parse_uri(uri)) == keys
 
 
 def test_number_of_domains_searched_is_limited():
@@ -118,25 +118,25 @@ def test_lookup_in_other_domains_also_filters_by_method(registrar):
     registrar.use(use_domain=False)
     registrar.rules.domains.load_rows([[name, None, b"0"] for name in (b"example.org", b"a", b"b")])
     registrar.register(C1, b"Allow: INVITE", to=b"<sip:alice@a>")  # neither first nor last
-    called = parse_uri(b"sip:alice@example.org")
-    for method, found in (("INVITE", 1), ("MESSAGE", 0)):
-        assert len(registrar.new_registrar().lookup_targets(called, method, NOW)) == found
+    uri = parse_uri(b"sip:alice@example.org")
+    for method, count in (("INVITE", 1), ("MESSAGE", 0)):
+        assert len(registrar.new_registrar().lookup_targets(uri, method, NOW)) == count
     for aor in (b"alice@example.org", b"alice@example.com"):
         registrar.table.commit(aor, 0, b"garbage", NOW, 1)
-    assert len(registrar.new_registrar().lookup_targets(called, "INVITE", NOW)) == 1
+    assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 1
     assert registrar.error_counts.corrupt_records == 2
 
 
 def test_node_serves_the_domains_in_the_domain_table(tmp_path):
-    here = World(tmp_path)
+    world = World(tmp_path)
     rows = [[b"example.net", None, b"1"]]
-    there = parse_uri(b"sip:bob@x.example.net")
-    assert not here.worker.identity.is_ours(there)
-    here.worker.identity.domains.load_rows(rows)
-    here.worker.registrar.rules.domains.load_rows(rows)
-    assert here.worker.identity.is_ours(there)
-    assert here.worker.identity.serves_domain(b"x.example.net")
-    assert here.worker.registrar.rules.domains.is_local_host(there.host)
+    uri = parse_uri(b"sip:bob@x.example.net")
+    assert not world.worker.identity.is_ours(uri)
+    world.worker.identity.domains.load_rows(rows)
+    world.worker.registrar.rules.domains.load_rows(rows)
+    assert world.worker.identity.is_ours(uri)
+    assert world.worker.identity.serves_domain(b"x.example.net")
+    assert world.worker.registrar.rules.domains.is_local_host(uri.host)
 
 
 # -- The address of record of a REGISTER ----------------------------------------------------------
@@ -193,11 +193,11 @@ def test_register_requires_a_local_request_uri(registrar, uri, status):
 )
 def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
     """0.1.0 keyed bindings by the To URI's own port, host and escapes; they are still found."""
-    former = to.replace(b"%61", b"a")
+    old_to = to.replace(b"%61", b"a")
     for number in (1, 2):
         binding = Binding(b"sip:alice@198.51.100.%d" % number, b"c%d" % number, 5)
         binding.expires = NOW + 600
-        registrar.editor.add_binding(former, binding, NOW, NOW * 1000)
+        registrar.editor.add_binding(old_to, binding, NOW, NOW * 1000)
     uri = parse_uri(b"sip:" + to)
     assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
@@ -210,7 +210,7 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
         b"sip:alice@198.51.100.1",
         b"sip:alice@198.51.100.2",
     ]
-    assert former == result.aor or registrar.contacts(former) == []
+    assert old_to == result.aor or registrar.contacts(old_to) == []
     assert len(registrar.new_registrar().lookup_targets(uri, "INVITE", NOW)) == 2
 
 
@@ -246,15 +246,15 @@ def test_invalid_setting_is_rejected_by_name(settings, word):
 
 
 def test_zero_disables_the_configurable_limits():
-    least = {"cseq_delay": 0, "retry_after": 0, "node": 65_535, "tag": b"t" * 64}
-    rules = RegistrarRules([b"Example.COM"], max_expires=0, max_contacts=0, **least)
+    extremes = {"cseq_delay": 0, "retry_after": 0, "node": 65_535, "tag": b"t" * 64}
+    rules = RegistrarRules([b"Example.COM"], max_expires=0, max_contacts=0, **extremes)
     assert rules.granted_expires(2**32 - 1) == 2**32 - 1
     assert rules.max_contacts == 32
     assert rules.domains.configured_domains == [b"example.com"]
 
 
 @pytest.mark.parametrize(
-    ("minimum", "asked", "brief"),
+    ("minimum", "requested", "is_too_brief"),
     [
         (60, 0, False),
         (60, 1, True),
@@ -264,19 +264,19 @@ def test_zero_disables_the_configurable_limits():
         (7200, 3600, False),
     ],
 )
-def test_interval_too_brief_follows_the_rfc(minimum, asked, brief):
+def test_interval_too_brief_follows_the_rfc(minimum, requested, is_too_brief):
     rules = RegistrarRules([], min_expires=minimum, default_expires=7200)
-    assert rules.is_too_brief(asked) is brief
+    assert rules.is_too_brief(requested) is is_too_brief
     raising = RegistrarRules([], min_expires=minimum, default_expires=7200, short_expires="raise")
-    assert raising.is_too_brief(asked) is False
+    assert raising.is_too_brief(requested) is False
 
 
 @given(st.integers(60, 10_000), st.floats(0, 0.99), st.floats(0, 1, exclude_max=True))
-def test_jitter_only_shortens_and_never_below_the_minimum(asked, jitter, draw):
-    rules = RegistrarRules([], expires_jitter=jitter, random_float=lambda: draw)
-    granted = rules.granted_expires(asked)
-    assert 60 <= granted <= min(asked, 7200)
-    assert granted >= min(asked, 7200) * (1 - jitter) - 1 or granted == 60
+def test_jitter_only_shortens_and_never_below_the_minimum(requested, jitter, random_value):
+    rules = RegistrarRules([], expires_jitter=jitter, random_float=lambda: random_value)
+    granted = rules.granted_expires(requested)
+    assert 60 <= granted <= min(requested, 7200)
+    assert granted >= min(requested, 7200) * (1 - jitter) - 1 or granted == 60
     assert rules.granted_expires(60) == 60
 
 

@@ -32,10 +32,12 @@ def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
     """The other node may have a refresh that it has not replicated yet."""
     registrar.use(node=1)
     registrar.register(b"Contact: <sip:a@h1>;expires=100")
-    for node, gone in ((2, 0), (1, 1)):
+    for node, expired_count in ((2, 0), (1, 1)):
         horizon = BindingExpiryCutoffs(node, NOW + 110, 30, 0)
-        assert horizon.is_expired(NOW + 100, origin=1) == gone  # the event history uses this check
-        assert expire_bindings(registrar.table, AOR, horizon) == gone
+        assert (
+            horizon.is_expired(NOW + 100, origin=1) == expired_count
+        )  # the event history uses this check
+        assert expire_bindings(registrar.table, AOR, horizon) == expired_count
         assert not horizon.is_expired(0, origin=1)  # a permanent binding
     assert standalone_expiry_cutoffs(1, NOW).is_expired(NOW, origin=1)
     assert not standalone_expiry_cutoffs(1, NOW).is_expired(NOW + 1, origin=1)
@@ -57,8 +59,8 @@ def test_concurrent_refresh_wins_over_expiry(registrar):
 
 def test_expiry_gives_up_after_repeated_conflicts(registrar):
     registrar.register(BOTH)
-    turns = iter(range(2, 100))
-    registrar.table.competing_write = lambda: registrar.register(BOTH, cseq=next(turns))
+    cseqs = iter(range(2, 100))
+    registrar.table.competing_write = lambda: registrar.register(BOTH, cseq=next(cseqs))
     registrar.table.race_count = 50
     assert expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW + 150)) == 0
     assert len(registrar.contacts()) == 2
@@ -72,7 +74,9 @@ def test_an_unreadable_record_is_removed(registrar):
         1,
     )
     assert (
-        expire_bindings(registrar.table, AOR, standalone_expiry_cutoffs(1, NOW), registrar.error_counts)
+        expire_bindings(
+            registrar.table, AOR, standalone_expiry_cutoffs(1, NOW), registrar.error_counts
+        )
         == 0
     )
     assert registrar.error_counts.corrupt_records == 2
@@ -143,9 +147,9 @@ def test_edits_give_up_after_repeated_conflicts(registrar):
     woken = Binding(b"sip:b@h2")
     woken.extensions = {PUSH_TOKEN_FIELD: b"fcm  1"}
     registrar.editor.add_binding(AOR, woken, NOW, NOW * 1000)
-    turns = iter(range(2, 1000))
+    cseqs = iter(range(2, 1000))
     registrar.table.competing_write = lambda: registrar.register(
-        b"Contact: <sip:a@h1>", cseq=next(turns)
+        b"Contact: <sip:a@h1>", cseq=next(cseqs)
     )
     registrar.table.race_count = 1000
     for change in (

@@ -69,8 +69,8 @@ def test_only_one_flow_per_instance_is_tried_at_a_time(registrar):
     registrar.register(b"Contact: <sip:d@h6>", call_id=b"c4")
     newest, *others = lookup(registrar.table, AOR, "INVITE", NOW)
     assert newest.uri == b"sip:a@h3"
-    found = [(target.uri, target.other_flow) for target in others]
-    assert found == [(b"sip:b@h4", None), (b"sip:c@h5", None), (b"sip:d@h6", None)], (
+    flows = [(target.uri, target.other_flow) for target in others]
+    assert flows == [(b"sip:b@h4", None), (b"sip:c@h5", None), (b"sip:d@h6", None)], (
         "the other contacts ring in parallel"
     )
     assert newest.other_flow.uri == b"sip:a@h2"
@@ -110,7 +110,7 @@ def test_expired_bindings_are_not_returned(registrar):
 
 
 @pytest.mark.parametrize(
-    ("method", "found"),
+    ("method", "expected"),
     [
         ("INVITE", [b"sip:all@h1", b"sip:some@h2"]),
         ("MESSAGE", [b"sip:all@h1"]),
@@ -119,20 +119,20 @@ def test_expired_bindings_are_not_returned(registrar):
         ("", [b"sip:all@h1", b"sip:some@h2"]),
     ],
 )
-def test_targets_are_filtered_by_allowed_methods(registrar, method, found):
+def test_targets_are_filtered_by_allowed_methods(registrar, method, expected):
     registrar.register(b"Contact: <sip:all@h1>")
     registrar.register(b"Contact: <sip:some@h2>", b"Allow: INVITE, ACK, BYE", call_id=b"c2")
-    assert uris(registrar, method) == found
+    assert uris(registrar, method) == expected
 
 
 def test_allow_header_cache_is_limited(registrar):
-    rules, most = registrar.rules, 0
+    rules, largest_size = registrar.rules, 0
     invite = rules.allowed_methods(b"INVITE")
     fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)
-    (known,) = (field for field in fields if isinstance(field, dict))
+    (cache,) = (field for field in fields if isinstance(field, dict))
     assert rules.allowed_methods(b"INVITE".ljust(MAX_CACHED_TEXT_BYTES + 1)) == invite
-    assert known == {b"INVITE": invite}
+    assert cache == {b"INVITE": invite}
     for number in range(1_100):
         assert rules.allowed_methods(b"INVITE,X%d" % number) & invite
-        most = max(most, len(known))
-    assert most == 1_024
+        largest_size = max(largest_size, len(cache))
+    assert largest_size == 1_024

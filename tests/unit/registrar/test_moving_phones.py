@@ -49,9 +49,9 @@ def test_reg_id_without_an_instance_is_ignored(registrar):
     registrar.register(C1 + b";reg-id=1")
     registrar.register(C2 + b";reg-id=1", cseq=2, call_id=b"another")
     assert [(b.contact, b.reg_id) for b in registrar.bindings()] == [(URI1, 0), (URI2, 0)]
-    for number, known in ((2**31 - 1, 2**31 - 1), (2**31, 0), (0, 0)):  # RFC 5626 §4.2
+    for number, stored in ((2**31 - 1, 2**31 - 1), (2**31, 0), (0, 0)):  # RFC 5626 §4.2
         registrar.register(C1 + b";reg-id=%d;" % number + INSTANCE, call_id=b"%d" % number)
-        assert registrar.bindings()[0].reg_id == known
+        assert registrar.bindings()[0].reg_id == stored
 
 
 def test_moved_instance_replaces_its_old_contact(registrar):
@@ -151,7 +151,9 @@ def test_target_uses_the_latest_source_address_and_listener(registrar):
     registrar.register(C1)
     registrar.source = Address.parse(b"203.0.113.9", 40_000)
     for cseq, listener in enumerate((LISTENER, b"192.0.2.1:5080"), 2):
-        registrar.new_registrar().save(register(C1, cseq=cseq), registrar.source, listener, NOW * 1000)
+        registrar.new_registrar().save(
+            register(C1, cseq=cseq), registrar.source, listener, NOW * 1000
+        )
         (phone,) = lookup(registrar.table, AOR, "INVITE", NOW)
         assert (phone.received, phone.socket, phone.flags) == (b"203.0.113.9:40000", listener, 1)
 
@@ -187,6 +189,6 @@ def test_one_register_may_carry_up_to_max_contacts(registrar, when_full):
     registrar.use(max_contacts=2, when_full=when_full)
     registrar.register(contact(1))
     assert registrar.register(contact(1), contact(2), contact(3), cseq=2).status == 503
-    gone = contact(1) + b";expires=0"
-    for cseq, lines in ((3, (gone, contact(2), contact(3))), (4, (contact(4), contact(5)))):
+    removal = contact(1) + b";expires=0"
+    for cseq, lines in ((3, (removal, contact(2), contact(3))), (4, (contact(4), contact(5)))):
         assert registrar.register(*lines, cseq=cseq).headers.count(b"Contact:") == 2

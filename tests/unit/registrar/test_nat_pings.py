@@ -85,13 +85,13 @@ def test_dead_nat_binding_does_not_remove_the_live_one_of_the_same_contact(regis
     for host, seconds in ((b"203.0.113.1", 7_000), (b"2001:db8::2", 7_200)):
         registrar.source = Address.parse(host, 40_000)
         registrar.register(CONTACT, b"Expires: %d" % seconds, call_id=b"c%d" % seconds)
-    clock, living = Round(registrar), registrar.bindings()[1]
+    clock, live = Round(registrar), registrar.bindings()[1]
     sent = clock.play(6 * INTERVAL, answering=registrar.source.host)
-    assert {address.hostport for _, address, _ in sent} == {b"203.0.113.1:40000", living.received}
+    assert {address.hostport for _, address, _ in sent} == {b"203.0.113.1:40000", live.received}
     assert [binding.is_unresponsive for binding in registrar.bindings()] == [True, False]
     clock.now_ms = (NOW + 6_800) * 1_000
     clock.play(6 * INTERVAL, answering=registrar.source.host)
-    assert registrar.bindings() == [living]
+    assert registrar.bindings() == [live]
 
 
 def test_unresponsive_push_contact_is_kept_until_it_expires(registrar):
@@ -259,17 +259,20 @@ def ping_response(status: bytes = b"299", number: bytes = b"0fffff2a", end: byte
 
 
 def test_ping_response_is_recognized_by_its_branch():
-    ours = 299 << 32 | 0x0FFFFF2A
-    assert parse_ping_response(ping_response()) == ours
+    ping_id = 299 << 32 | 0x0FFFFF2A
+    assert parse_ping_response(ping_response()) == ping_id
     assert parse_ping_response(ping_response(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
     assert parse_ping_response(ping_response(b"100")) == 100 << 32 | 0x0FFFFF2A
     assert parse_ping_response(ping_response().replace(b"Knat", b"Kcat")) == -1
     assert parse_ping_response(ping_response().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
-    assert {parse_ping_response(ping_response()[:end]) for end in range(len(ping_response()))} == {-1, ours}
+    assert {parse_ping_response(ping_response()[:end]) for end in range(len(ping_response()))} == {
+        -1,
+        ping_id,
+    }
 
 
 @pytest.mark.parametrize(
-    ("part", "form", "taken"),
+    ("part", "form", "accepted"),
     [
         ("status", b"%b99", b"123456"),  # the status is counted without further parsing
         ("status", b"2%b9", b"0123456789"),
@@ -280,9 +283,11 @@ def test_ping_response_is_recognized_by_its_branch():
         ("end", b"%b", b"\r;"),
     ],
 )
-def test_bytes_accepted_in_a_ping_response(part, form, taken):
-    each = [parse_ping_response(ping_response(**{part: form % bytes([byte])})) for byte in range(256)]
-    assert bytes(byte for byte in range(256) if each[byte] >= 0) == taken
+def test_bytes_accepted_in_a_ping_response(part, form, accepted):
+    each = [
+        parse_ping_response(ping_response(**{part: form % bytes([byte])})) for byte in range(256)
+    ]
+    assert bytes(byte for byte in range(256) if each[byte] >= 0) == accepted
 
 
 def test_locked_record_does_not_block_other_pings(registrar):

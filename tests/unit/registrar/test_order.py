@@ -37,13 +37,13 @@ class Model:
         self.bindings: dict[int, ModelBinding] = {}
 
     def register(self, step: Step, now: int) -> bool:
-        live = {key: bound for key, bound in self.bindings.items() if bound.expires > now}
+        live = {key: modelled for key, modelled in self.bindings.items() if modelled.expires > now}
         touched = live if step.contacts is None else step.contacts
         older = [live[key] for key in touched if key in live]
-        older = [bound for bound in older if bound.call_id == step.call_id]
-        if any(step.cseq < bound.cseq for bound in older):
+        older = [modelled for modelled in older if modelled.call_id == step.call_id]
+        if any(step.cseq < modelled.cseq for modelled in older):
             return False
-        if any(step.cseq == bound.cseq for bound in older):
+        if any(step.cseq == modelled.cseq for modelled in older):
             return step.contacts is not None and all(
                 seconds > 0
                 and key in live
@@ -99,21 +99,21 @@ def test_registrar_matches_the_model(steps):
             assert result.status == (200 if accepted else 500)
             if not accepted:
                 assert table.read_with_commit_stamp(AOR) == before
-            found = {
+            actual = {
                 binding.contact: (binding.call_id, binding.cseq, binding.expires)
                 for binding in registrar.bindings()
                 if binding.is_live(now)
             }
-            assert found == {
+            assert actual == {
                 b"sip:alice@198.51.100.%d" % key: (
-                    b"call-%d" % bound.call_id,
-                    bound.cseq,
-                    bound.expires,
+                    b"call-%d" % modelled.call_id,
+                    modelled.cseq,
+                    modelled.expires,
                 )
-                for key, bound in model.bindings.items()
-                if bound.expires > now
+                for key, modelled in model.bindings.items()
+                if modelled.expires > now
             }
-            assert len(lookup(table, AOR, "", now)) == len(found) or not accepted
+            assert len(lookup(table, AOR, "", now)) == len(actual) or not accepted
             if result.is_record_changed and registrar.bindings():
                 assert max(binding.version for binding in registrar.bindings()) > version or any(
                     seconds == 0 for seconds in (step.contacts or {}).values()

@@ -17,8 +17,8 @@ TOKEN = b"apns TEAM.com.example.phone.voip 00fc13ad"
 EXPIRES = b"Expires: 604800"
 
 
-def contact(place=b"10.0.0.7:5060", params=PARAMS, more=b""):
-    return b"Contact: <sip:103@%b;transport=tcp%b>%b" % (place, params, more)
+def contact(hostport=b"10.0.0.7:5060", params=PARAMS, more=b""):
+    return b"Contact: <sip:103@%b;transport=tcp%b>%b" % (hostport, params, more)
 
 
 @pytest.fixture
@@ -93,16 +93,16 @@ def test_a_phone_with_a_token_may_have_two_flows(phones):
 
 def test_removal_by_instance_matches_only_a_push_binding(phones):
     """Each line of a multi-line phone may have its own token."""
-    instance, place = b';+sip.instance="<urn:uuid:A>"', b"10.0.0.7:5060"
+    instance, hostport = b';+sip.instance="<urn:uuid:A>"', b"10.0.0.7:5060"
     lines = {b"a": b"", b"b": PARAMS, b"c": PARAMS + b"ff"}
     for user, params in lines.items():
         phones.register(
-            contact(place, params, instance).replace(b"103", user), EXPIRES, call_id=user
+            contact(hostport, params, instance).replace(b"103", user), EXPIRES, call_id=user
         )
     assert [each[4:5] for each in phones.contacts()] == [*lines]
     phones.source = Address.parse(b"203.0.113.9", 50_000)
-    gone = contact(b"10.9.9.9:5060", b";pn-provider=apns", instance)
-    phones.register(gone, b"Expires: 0", call_id=b"another")
+    removal = contact(b"10.9.9.9:5060", b";pn-provider=apns", instance)
+    phones.register(removal, b"Expires: 0", call_id=b"another")
     assert [each[4:5] for each in phones.contacts()] == [b"a", b"c"]
 
 
@@ -158,15 +158,15 @@ def test_token_is_built_from_the_pn_parameters(phones, params, token):
 
 
 def test_capability_query_returns_the_supported_push_services(phones):
-    for asked, told in (
+    for query, capabilities in (
         (b";pn-provider", b'*;+sip.pns="apns"|*;+sip.pns="fcm"'),
         (b";pn-provider=fcm", b'*;+sip.pns="fcm"'),
     ):
         headers = phones.register(
-            contact(params=asked), call_id=asked[1:].replace(b"=", b"-")
+            contact(params=query), call_id=query[1:].replace(b"=", b"-")
         ).headers
         lines = [line for line in headers.split(b"\r\n") if line.startswith(b"Feature-Caps: ")]
-        assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == told
+        assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == capabilities
     (binding,) = phones.bindings()
     assert (binding.extensions.get(PUSH_TOKEN_FIELD), binding.expires) == (None, NOW + 60), (
         "registered as an ordinary binding"
@@ -174,9 +174,9 @@ def test_capability_query_returns_the_supported_push_services(phones):
 
 
 def test_capability_query_response_also_has_contact_and_path(phones):
-    asking = contact(params=b";pn-provider=fcm").replace(b"103", b"103;pn-tok=a")
+    query = contact(params=b";pn-provider=fcm").replace(b"103", b"103;pn-tok=a")
     path = b"Path: <sip:edge;lr>\r\nSupported: path"
-    headers = phones.register(asking, path).headers
+    headers = phones.register(query, path).headers
     assert headers == (
         b"Contact: <sip:103;pn-tok=a@10.0.0.7:5060;transport=tcp>;expires=3600\r\n"
         b'%b\r\nFeature-Caps: *;+sip.pns="fcm"\r\n' % path
@@ -184,8 +184,8 @@ def test_capability_query_response_also_has_contact_and_path(phones):
 
 
 def test_pnsreg_contact_is_told_when_to_refresh(phones):
-    former = contact(b"10.0.0.6:5060", more=b";expires=0")
-    headers = phones.register(contact(more=b";+sip.pnsreg"), former, EXPIRES).headers
+    removal = contact(b"10.0.0.6:5060", more=b";expires=0")
+    headers = phones.register(contact(more=b";+sip.pnsreg"), removal, EXPIRES).headers
     assert b'Feature-Caps: *;+sip.pns="apns";+sip.pnsreg="130"\r\n' in headers
     assert b"pnsreg" not in phones.register(contact(), EXPIRES, cseq=2).headers
 
@@ -204,13 +204,13 @@ def test_invalid_push_registrations_are_rejected(phones):
 
 def test_characters_allowed_in_a_token(phones):
     """Tokens are inserted into URLs and headers."""
-    taken = b""
+    accepted = b""
     for byte in range(256):
         params = b";pn-provider=apns;pn-param=TEAM.a;pn-prid=%%%02x" % byte
         if phones.register(contact(params=params), EXPIRES, call_id=b"%d" % byte).status == 200:
-            taken += bytes([byte])
+            accepted += bytes([byte])
     letters = string.ascii_uppercase + "_" + string.ascii_lowercase
-    assert taken.decode() == f"!$&*+,-./{string.digits}:;=?@{letters}~"
+    assert accepted.decode() == f"!$&*+,-./{string.digits}:;=?@{letters}~"
 
 
 def test_refresh_without_a_token_keeps_the_contact_and_drops_the_token(phones):
@@ -250,9 +250,9 @@ def test_retransmitted_register_changes_nothing(phones):
     assert phones.bindings() == before
 
 
-@pytest.mark.parametrize("wanted", [b"", b";q=0.5", b";q=0"])
-def test_unresponsive_push_contact_keeps_its_q_and_is_marked_lost(phones, wanted):
-    phones.register(contact(more=wanted), EXPIRES)
+@pytest.mark.parametrize("expected", [b"", b";q=0.5", b";q=0"])
+def test_unresponsive_push_contact_keeps_its_q_and_is_marked_lost(phones, expected):
+    phones.register(contact(more=expected), EXPIRES)
     (awake,) = lookup(phones.table, AOR, "INVITE", NOW)
     uri = b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
     assert phones.editor.set_unresponsive(AOR, uri, True, NOW * 1_000 + 5)
@@ -288,7 +288,7 @@ def test_linphone_token_formats(param, prid, call, message):
 
 
 @pytest.mark.parametrize(
-    ("token", "wanted"),
+    ("token", "expected"),
     [
         (b"apns org.example.voip.prod BB", ("apns", "org.example.voip", "BB")),
         (b"apns org.example.voip.dev BB", ("apns.dev", "org.example.voip", "BB")),
@@ -304,13 +304,13 @@ def test_linphone_token_formats(param, prid, call, message):
         (b"webpush  https%3A%2F%2Fh%2Fa", ("webpush", "", "https://h/a")),
     ],
 )
-def test_legacy_and_other_token_formats(token, wanted):
-    assert tuple(PushablePhone(AOR, token, b"").push_parameters("call").values()) == wanted
+def test_legacy_and_other_token_formats(token, expected):
+    assert tuple(PushablePhone(AOR, token, b"").push_parameters("call").values()) == expected
 
 
-@pytest.mark.parametrize(("asked", "left"), [(WEEK, 7200), (300, 300)])
-def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, asked, left):
-    phones.register(contact(), b"Expires: %d" % asked)
+@pytest.mark.parametrize(("requested", "left"), [(WEEK, 7200), (300, 300)])
+def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, requested, left):
+    phones.register(contact(), b"Expires: %d" % requested)
     (before,) = phones.bindings()
     untouched = phones.table.read_with_commit_stamp(AOR)
     phones.editor.remove_push_token(AOR, TOKEN + b"ff", NOW * 1_000)

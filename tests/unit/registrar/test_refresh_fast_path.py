@@ -20,15 +20,15 @@ HOSTS = (b"198.51.100.7:0", b"203.0.113.9", b"198.51.100.7", b"198.51.100.77")
 
 def results_after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) -> object:
     """Send REGISTERs for one phone, return responses and bindings, and delete the record."""
-    answers = []
+    responses = []
     for cseq, lines in enumerate(registers, 1):
         result = registrar.register(*lines, cseq=cseq, now=NOW + cseq, **fields)
-        answers.append((result.status, result.headers, result.aor, result.is_record_changed))
+        responses.append((result.status, result.headers, result.aor, result.is_record_changed))
     bindings = registrar.bindings()
     for binding in bindings:
         binding.version = 0  # differs on every run
     registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
-    return answers, bindings
+    return responses, bindings
 
 
 @pytest.mark.parametrize(
@@ -98,10 +98,10 @@ def test_refresh_from_a_new_nat_port_updates_received(registrar):
         ]
 
 
-@pytest.mark.parametrize("place", HOSTS)
-def test_refresh_restores_a_missing_received_address(registrar, place):
+@pytest.mark.parametrize("hostport", HOSTS)
+def test_refresh_restores_a_missing_received_address(registrar, hostport):
     """Another program may have stored the binding in the database without it."""
-    line = b"Contact: <sip:alice@%b>" % place
+    line = b"Contact: <sip:alice@%b>" % hostport
     registrar.register(line)
     (binding,) = registrar.bindings()
     received, binding.received = binding.received, b""
@@ -114,14 +114,14 @@ def test_refresh_restores_a_missing_received_address(registrar, place):
 @pytest.mark.parametrize("longest", [0, 300])
 def test_refresh_binds_the_contact_to_its_current_connection(registrar, longest):
     registrar.use(nat_expires=longest)
-    hidden = b"Contact: <sip:alice@x.invalid;transport=ws>"
+    websocket_contact = b"Contact: <sip:alice@x.invalid;transport=ws>"
     first, other = (address_with_transport(registrar.source, WS, flow) for flow in (7, 8))
     registrar.source = first
-    general = results_after(registrar, (hidden, GENERAL), (hidden, GENERAL))
-    assert results_after(registrar, (hidden,), (hidden,)) == general
-    registrar.register(hidden)
+    general = results_after(registrar, (websocket_contact, GENERAL), (websocket_contact, GENERAL))
+    assert results_after(registrar, (websocket_contact,), (websocket_contact,)) == general
+    registrar.register(websocket_contact)
     registrar.source = other
-    registrar.register(hidden, cseq=2)
+    registrar.register(websocket_contact, cseq=2)
     assert [binding.received for binding in registrar.bindings()] == [other.uri_target]
 
 
@@ -135,28 +135,30 @@ def test_equivalent_to_uris_refresh_the_same_binding(registrar, to):
 @pytest.mark.parametrize("call_id", [b"c2@phone", b"c22@phone", b"c1@phone"])
 @pytest.mark.parametrize("cseq", [1, 7, 8])
 def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
-    found = []
+    results = []
     for lines in ((PLAIN, GENERAL), (PLAIN,)):
         registrar.register(*lines, cseq=7)
         again = registrar.register(*lines, cseq=cseq, call_id=call_id, now=NOW + 100)
         (binding,) = registrar.bindings()
-        found.append((again.status, again.headers, binding.call_id, binding.cseq, binding.expires))
+        results.append(
+            (again.status, again.headers, binding.call_id, binding.cseq, binding.expires)
+        )
         registrar.table.commit(AOR, registrar.table.read_with_commit_stamp(AOR)[1], None, 0, 0)
-    assert found[0] == found[1]
-    assert found[0][0] == (500 if call_id == b"c1@phone" and cseq < 8 else 200)
+    assert results[0] == results[1]
+    assert results[0][0] == (500 if call_id == b"c1@phone" and cseq < 8 else 200)
 
 
 def test_no_cached_state_leaks_from_one_phone_to_the_next(registrar):
     """A domain that has since been removed is not served from a cache either."""
-    made, found = registrar.new_registrar(), []
-    made.rules.domains.load_rows([[b"example.net", None, b"0"]])
+    instance, results = registrar.new_registrar(), []
+    instance.rules.domains.load_rows([[b"example.net", None, b"0"]])
     for cseq in (1, 2, 3):
         for aor, allow in ((b"bob@example.net", b"NOTIFY"), (b"eve@example.net", b"INVITE")):
             to = {"to": b"<sip:" + aor + b">", "call_id": aor, "cseq": cseq}
             data = register(PLAIN, b"Allow: " + allow, **to).data
             request = parse(data.replace(b"sip:example.com", b"sip:example.net", 1))
-            found.append(made.save(request, registrar.source, LISTENER, NOW * 1_000).status)
+            results.append(instance.save(request, registrar.source, LISTENER, NOW * 1_000).status)
             assert registrar.bindings(aor)[0].methods == methods_mask(allow)
         if cseq == 2:
-            made.rules.domains.load_rows([])
-    assert found == [200] * 4 + [404] * 2
+            instance.rules.domains.load_rows([])
+    assert results == [200] * 4 + [404] * 2

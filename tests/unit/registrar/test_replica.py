@@ -26,10 +26,10 @@ def binding(
     call_id: bytes = b"c",
     flow: tuple[bytes, int] = (b"", 0),
 ) -> Binding:
-    made = Binding(contact, call_id, 1)
-    made.version, made.origin, made.flags, made.expires = version, origin, flags, expires
-    made.instance, made.reg_id = flow
-    return made
+    result = Binding(contact, call_id, 1)
+    result.version, result.origin, result.flags, result.expires = version, origin, flags, expires
+    result.instance, result.reg_id = flow
+    return result
 
 
 BINDINGS = st.builds(
@@ -47,10 +47,10 @@ BINDINGS = st.builds(
 def as_record(bindings: list[Binding]) -> bytes:
     """Return a record in which each flow or contact appears once."""
     names = {binding_key(one): one for one in bindings}
-    everything = names.get(WILDCARD_CONTACT)
-    if everything is not None:
-        everything.flags, everything.instance, everything.reg_id = TOMBSTONE_FLAG, b"", 0
-        floor = (everything.version, everything.origin)
+    wildcard = names.get(WILDCARD_CONTACT)
+    if wildcard is not None:
+        wildcard.flags, wildcard.instance, wildcard.reg_id = TOMBSTONE_FLAG, b"", 0
+        floor = (wildcard.version, wildcard.origin)
         names = {name: one for name, one in names.items() if (one.version, one.origin) >= floor}
     return encode(list(names.values()))
 
@@ -64,21 +64,21 @@ def have_same_bindings(a: bytes, b: bytes) -> bool:
 
 
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
-    everything = encode([binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)])
+    wildcard = encode([binding(WILDCARD_CONTACT, version=5, flags=TOMBSTONE_FLAG, expires=1)])
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
-    assert CODEC.fingerprints(everything)[0] == CODEC.fingerprints(encode([old]))[1] == 0
-    assert CODEC.merge(encode([old]), everything) is everything
-    assert CODEC.merge(everything, encode([old])) is everything
-    both = CODEC.merge(encode([old, new]), everything)
+    assert CODEC.fingerprints(wildcard)[0] == CODEC.fingerprints(encode([old]))[1] == 0
+    assert CODEC.merge(encode([old]), wildcard) is wildcard
+    assert CODEC.merge(wildcard, encode([old])) is wildcard
+    both = CODEC.merge(encode([old, new]), wildcard)
     assert [one.contact for one in decode(both)] == [WILDCARD_CONTACT, b"sip:b"]
     assert CODEC.merge(both, encode([old])) is both
     assert CODEC.remove_expired_parts(both, 1, 0, 0, 6) == encode([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
         star = encode([binding(WILDCARD_CONTACT, origin=2, flags=TOMBSTONE_FLAG)])
         assert len(decode(CODEC.merge(encode([binding(origin=origin)]), star))) == left
-    stale = encode([*decode(everything), old])
-    assert CODEC.merge(encode([binding(b"sip:c", 3)]), stale) == everything
-    assert CODEC.merge(stale, encode([binding(b"sip:c", 3)])) == everything
+    stale = encode([*decode(wildcard), old])
+    assert CODEC.merge(encode([binding(b"sip:c", 3)]), stale) == wildcard
+    assert CODEC.merge(stale, encode([binding(b"sip:c", 3)])) == wildcard
     # without REMOVED it is a plain contact, not a wildcard
     by_hand = encode([binding(WILDCARD_CONTACT, version=5)])
     assert len(decode(CODEC.merge(encode([old]), by_hand))) == 2
@@ -132,8 +132,8 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
             both[name] = max(both.get(name, (0, 0)), (one.version, one.origin))
     floor = both.get(WILDCARD_CONTACT, (0, 0))
     left = {name: version for name, version in both.items() if version >= floor}
-    found = [(one.version, one.origin) for one in decode(merged)]
-    assert {binding_merge_key(merged, 8 + 56 * i): each for i, each in enumerate(found)} == left
+    versions = [(one.version, one.origin) for one in decode(merged)]
+    assert {binding_merge_key(merged, 8 + 56 * i): each for i, each in enumerate(versions)} == left
 
 
 @given(RECORDS, RECORDS)
@@ -157,60 +157,62 @@ def test_stamps_depend_on_versions_but_not_on_order(a, b):
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
 def test_brief_record_is_restored_only_from_matching_strings(a, b, noise):
-    brief = CODEC.encode_delta(a, CODEC.hash_static_part(a))
-    assert CODEC.is_valid_body(brief)
-    assert CODEC.highest_version(brief) == CODEC.highest_version(a)
-    assert CODEC.expand_delta(brief, a) == a
+    delta = CODEC.encode_delta(a, CODEC.hash_static_part(a))
+    assert CODEC.is_valid_body(delta)
+    assert CODEC.highest_version(delta) == CODEC.highest_version(a)
+    assert CODEC.expand_delta(delta, a) == a
     assert CODEC.expand_delta(a, b) is a
-    assert CODEC.expand_delta(brief, b) in (None, a)
-    assert CODEC.expand_delta(brief, noise) is None
-    assert CODEC.expand_delta(brief, None) is None
-    assert not CODEC.is_valid_body(brief[:-1])
-    assert not CODEC.is_valid_body(brief + b"x")
+    assert CODEC.expand_delta(delta, b) in (None, a)
+    assert CODEC.expand_delta(delta, noise) is None
+    assert CODEC.expand_delta(delta, None) is None
+    assert not CODEC.is_valid_body(delta[:-1])
+    assert not CODEC.is_valid_body(delta + b"x")
 
 
 @given(st.binary(min_size=64, max_size=160))
 def test_random_brief_record_never_restores_to_an_invalid_record(noise):
-    ours = encode([binding()])
+    local = encode([binding()])
     for body in (b"\2" + noise, b"\2\1" + bytes(2) + (72).to_bytes(4, "little") + noise[:64]):
         if CODEC.is_valid_body(body):
-            assert CODEC.expand_delta(body, ours) is None or CODEC.is_valid_body(
-                CODEC.expand_delta(body, ours)
+            assert CODEC.expand_delta(body, local) is None or CODEC.is_valid_body(
+                CODEC.expand_delta(body, local)
             )
 
 
 def test_refresh_is_encoded_as_a_brief_record():
     """The receiver needs only the same strings to restore it."""
-    ours = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
-    theirs = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
-    assert CODEC.hash_static_part(ours) == CODEC.hash_static_part(theirs)
-    brief = CODEC.encode_delta(theirs, CODEC.hash_static_part(theirs))
-    assert len(brief) == 8 + 2 * 56 + 8
-    assert CODEC.expand_delta(brief, ours) == theirs
+    local = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
+    remote = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
+    assert CODEC.hash_static_part(local) == CODEC.hash_static_part(remote)
+    delta = CODEC.encode_delta(remote, CODEC.hash_static_part(remote))
+    assert len(delta) == 8 + 2 * 56 + 8
+    assert CODEC.expand_delta(delta, local) == remote
     moved = encode([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
-    assert CODEC.hash_static_part(moved) != CODEC.hash_static_part(ours)
-    assert CODEC.expand_delta(CODEC.encode_delta(moved, CODEC.hash_static_part(moved)), ours) is None
+    assert CODEC.hash_static_part(moved) != CODEC.hash_static_part(local)
+    assert (
+        CODEC.expand_delta(CODEC.encode_delta(moved, CODEC.hash_static_part(moved)), local) is None
+    )
 
 
 def test_malformed_brief_records_are_rejected():
-    def brief(*versions: int) -> bytes:
+    def delta(*versions: int) -> bytes:
         record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
         return CODEC.encode_delta(record, CODEC.hash_static_part(record))
 
-    good = brief(1, 2)
+    good = delta(1, 2)
     empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
     fewer, longer = good[:1] + b"\1" + good[2:], good[:4] + bytes([good[4] + 1]) + good[5:]
     more = good[:1] + b"\3" + good[2:]
-    wrong = (brief(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, more, longer)
+    wrong = (delta(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, more, longer)
     assert [CODEC.is_valid_body(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
 
 
 def test_wrong_string_lengths_are_detected_on_restore():
-    ours = encode([binding(b"sip:a", 5)])
-    brief = bytearray(CODEC.encode_delta(ours, CODEC.hash_static_part(ours)))
-    brief[8 + 38] = 200  # the length of the contact
-    assert CODEC.is_valid_body(bytes(brief))
-    assert CODEC.expand_delta(bytes(brief), ours) is None
+    local = encode([binding(b"sip:a", 5)])
+    delta = bytearray(CODEC.encode_delta(local, CODEC.hash_static_part(local)))
+    delta[8 + 38] = 200  # the length of the contact
+    assert CODEC.is_valid_body(bytes(delta))
+    assert CODEC.expand_delta(bytes(delta), local) is None
 
 
 def test_unreadable_record_loses_the_merge():
@@ -245,8 +247,8 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
     )
 
     def left(now_s: int, before: int) -> list[bytes]:
-        kept = CODEC.remove_expired_parts(record, 1, now_s, 5, before)
-        return [one.contact for one in decode(kept)] if kept else []
+        remaining = CODEC.remove_expired_parts(record, 1, now_s, 5, before)
+        return [one.contact for one in decode(remaining)] if remaining else []
 
     assert CODEC.remove_expired_parts(record, 1, 99, 5, 7) is record
     assert left(100, 7) == [b"sip:theirs", b"sip:ever", b"sip:gone"]
@@ -260,17 +262,17 @@ def test_joining_a_peer_record_with_the_local_one():
     form, horizon = BindingsCodec(), (1, 102, 5, 0)
     old, new, other = (encode([binding(*each)]) for each in ((b"a", 1), (b"a", 2), (b"b", 1)))
     both = encode([binding(b"a", 2), binding(b"b", 1)])
-    mine, theirs = (encode([binding(origin=origin, expires=100)]) for origin in (1, 2))
-    for ours, told, becomes, mixed in (
+    own, remote = (encode([binding(origin=origin, expires=100)]) for origin in (1, 2))
+    for local, received, becomes, mixed in (
         (other, new, both, True),
         (new, old, None, False),
         (old, new, new, False),
         (old, form.encode_delta(new, form.hash_static_part(new)), new, False),
-        (None, mine, None, False),  # expired
-        (None, theirs, theirs, False),  # another node's binding has a grace period
+        (None, own, None, False),  # expired
+        (None, remote, remote, False),  # another node's binding has a grace period
     ):
         assert (
-            merge_peer_record(form, ours, told, horizon),
+            merge_peer_record(form, local, received, horizon),
             form.last_merge_used_both_records,
         ) == (
             becomes,
@@ -281,12 +283,12 @@ def test_joining_a_peer_record_with_the_local_one():
 
 def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     half = MAX_BINDINGS // 2 + 1
-    ours = encode([binding(b"sip:%03d" % n, 9) for n in range(half)])
-    theirs = encode(
+    local = encode([binding(b"sip:%03d" % n, 9) for n in range(half)])
+    remote = encode(
         [binding(b"sip:%03d" % n, 10, flags=TOMBSTONE_FLAG) for n in range(half, 2 * half)]
     )
-    everything = encode([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
-    bindings = decode(CODEC.merge(CODEC.merge(ours, everything), theirs))
+    wildcard = encode([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
+    bindings = decode(CODEC.merge(CODEC.merge(local, wildcard), remote))
     assert len(bindings) == MAX_BINDINGS
     assert sum(not one.flags & TOMBSTONE_FLAG for one in bindings) == half
     assert WILDCARD_CONTACT in [one.contact for one in bindings], (
@@ -295,10 +297,10 @@ def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
 
 
 def test_excess_bindings_of_equal_version_are_dropped_deterministically():
-    ours = encode([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
-    theirs = encode([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
-    kept = [one.contact for one in decode(CODEC.merge(ours, theirs))]
-    assert kept == [b"sip:%03d" % n for n in (*range(MAX_BINDINGS - 200), *range(200, 400))]
+    local = encode([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
+    remote = encode([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
+    remaining = [one.contact for one in decode(CODEC.merge(local, remote))]
+    assert remaining == [b"sip:%03d" % n for n in (*range(MAX_BINDINGS - 200), *range(200, 400))]
 
 
 def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():

@@ -121,9 +121,9 @@ def test_source_address_is_stored_for_phones_behind_nat(registrar, source, conta
 
 
 def test_via_port_defaults_to_5060_for_nat_detection(registrar):
-    for cseq, (named, port) in enumerate(((b"", 5060), (b":5080", 5080)), 1):
+    for cseq, (via_port, port) in enumerate(((b"", 5060), (b":5080", 5080)), 1):
         registrar.source = Address.parse(b"198.51.100.7", port)
-        via = b"198.51.100.7%b;rport;" % named
+        via = b"198.51.100.7%b;rport;" % via_port
         data = register(C1, cseq=cseq).data.replace(b"198.51.100.7:5060;", via)
         registrar.send(parse(data))
         assert registrar.bindings()[0].received == b""
@@ -165,8 +165,8 @@ def test_several_contacts_one_line_or_many(registrar):
         b"Contact: sip:c@198.51.100.3;expires=400",
         b"Expires: 500",
     )
-    found = [(b.contact, b.expires - NOW, b.q) for b in registrar.bindings()]
-    assert found == [
+    stored = [(b.contact, b.expires - NOW, b.q) for b in registrar.bindings()]
+    assert stored == [
         (b"sip:a@198.51.100.1;transport=udp", 300, -1),
         (b"sip:b@198.51.100.2", 500, 0),
         (b"sip:c@198.51.100.3", 400, -1),
@@ -222,11 +222,11 @@ def test_interval_too_brief_gets_423_with_min_expires(registrar):
 def test_only_contacts_in_the_request_are_refreshed(registrar):
     registrar.register(contact(1) + b";q=0.5", contact(2), contact(3), b"User-Agent: a")
     registrar.register(contact(1), contact(2), cseq=2, now=NOW + 1)
-    found = [
+    stored = [
         ((binding.version >> 16) // 1000, binding.q, binding.user_agent)
         for binding in registrar.bindings()
     ]
-    assert found == [(NOW + 1, -1, b""), (NOW + 1, -1, b""), (NOW, -1, b"a")]
+    assert stored == [(NOW + 1, -1, b""), (NOW + 1, -1, b""), (NOW, -1, b"a")]
     # as after a reload; it affects only new contacts
     registrar.use(max_contacts=2, when_full="refuse")
     assert registrar.register(contact(1), cseq=3, call_id=b"rebooted").status == 200
@@ -397,15 +397,15 @@ def test_invalid_contact_gets_400(registrar, line):
 
 
 @pytest.mark.parametrize(
-    ("most", "around", "line"),
+    ("limit", "around", "line"),
     [
         (bounds.MAX_CONTACT_BYTES, 17, b"Contact: <sip:%b@198.51.100.7>"),
         (bounds.MAX_SIP_INSTANCE_BYTES, 0, C1 + b';+sip.instance="%b"'),
         (bounds.MAX_PATH_HEADER_BYTES, 6, C1 + b"\r\nPath: <sip:%b>"),
     ],
 )
-def test_stored_fields_are_accepted_up_to_their_size_limit(registrar, most, around, line):
-    for size, status in ((most, 200), (most + 1, 400)):
+def test_stored_fields_are_accepted_up_to_their_size_limit(registrar, limit, around, line):
+    for size, status in ((limit, 200), (limit + 1, 400)):
         assert registrar.register(line % (b"x" * (size - around))).status == status
 
 
@@ -437,13 +437,13 @@ def test_a_corrupt_record_is_overwritten_and_counted(registrar):
 
 def test_history_is_notified_before_the_commit(registrar):
     """Otherwise the event would be lost if the worker crashed in between."""
-    told, log, made = [], RecordingLog(), registrar.new_registrar()
+    events, log, instance = [], RecordingLog(), registrar.new_registrar()
 
-    def witness(news, expected):
-        told.append((news, registrar.contacts(expected.aor)))
-        RegistrationEventLogger(log).log_change(news, expected)
+    def witness(event, expected):
+        events.append((event, registrar.contacts(expected.aor)))
+        RegistrationEventLogger(log).log_change(event, expected)
 
-    made.on_binding_event = witness
+    instance.on_binding_event = witness
     flow = b";reg-id=1;" + INSTANCE
     requests = [(C1,), (C1, b"User-Agent: new"), (C1 + b";expires=0", C2), (C2 + b";expires=0",)]
     moved = C1.replace(b">", b":5070>") + flow
@@ -452,10 +452,10 @@ def test_history_is_notified_before_the_commit(registrar):
         if cseq == len(requests):  # from another NAT address
             registrar.source = Address.parse(b"203.0.113.9", 5060)
         request = register(*lines, b"User-Agent: desk", cseq=cseq)
-        result = made.save(request, registrar.source, LISTENER, (NOW + cseq) * 1000)
+        result = instance.save(request, registrar.source, LISTENER, (NOW + cseq) * 1000)
         assert result.status == 200
-    news = [(1, []), (2, [URI1]), (3, [URI2]), (1, []), (2, [URI1]), (2, [URI1 + b":5070"])]
-    assert told == news
+    event = [(1, []), (2, [URI1]), (3, [URI2]), (1, []), (2, [URI1]), (2, [URI1 + b":5070"])]
+    assert events == event
     kinds = ((EventKind.REGISTERED, 1), (EventKind.MOVED, 3), (EventKind.UNREGISTERED, 4))
     assert log.history_events[:3] == [
         HistoryEvent(kind, (NOW + cseq) * 1000, AOR, source=b"198.51.100.7:5060", phrase=b"desk")
@@ -478,19 +478,19 @@ def test_expiry_event_has_the_address_of_the_phone(uri):
 
 
 def test_registration_after_expiry_counts_as_new(registrar):
-    told = []
-    made = registrar.new_registrar()
-    made.on_binding_event = lambda news, _: told.append(news)
+    events = []
+    instance = registrar.new_registrar()
+    instance.on_binding_event = lambda event, _: events.append(event)
     for cseq, now in enumerate((NOW, NOW + 100, NOW + 3700), 1):
-        made.save(register(C1, cseq=cseq), registrar.source, LISTENER, now * 1000)
-    assert told == [1, 1]
+        instance.save(register(C1, cseq=cseq), registrar.source, LISTENER, now * 1000)
+    assert events == [1, 1]
     assert registrar.bindings()[0].extensions[REGISTERED_SINCE_FIELD] == b"%d" % (NOW + 3700)
 
 
 def test_versions_exceed_those_of_other_workers(registrar):
-    theirs = Binding(b"sip:theirs@198.51.100.20")
+    other_binding = Binding(b"sip:theirs@198.51.100.20")
     registrar.clock.observe_peer_version(NOW * 1000 + 50_000 << 16, NOW * 1000)
-    registrar.editor.add_binding(AOR, theirs, NOW, NOW * 1000)
+    registrar.editor.add_binding(AOR, other_binding, NOW, NOW * 1000)
     fresh = Registrar(registrar.table)
     fresh.register(C1)
     fresh.register(C1, cseq=2)
@@ -538,20 +538,21 @@ def test_lock_timeout_gives_no_response(registrar):
 
 
 def test_full_table_gives_503_and_keeps_its_records(registrar):
-    made, come = registrar.new_registrar(), []
-    made.on_binding_event = lambda _, expected: come.append(expected.aor)
+    instance, come = registrar.new_registrar(), []
+    instance.on_binding_event = lambda _, expected: come.append(expected.aor)
     requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]
     statuses = [
-        made.save(request, registrar.source, LISTENER, NOW * 1000).status for request in requests
+        instance.save(request, registrar.source, LISTENER, NOW * 1000).status
+        for request in requests
     ]
-    held = statuses.index(503)
-    assert held >= 100
-    assert set(statuses[held:]) == {503}
-    assert registrar.error_counts.table_full == 500 - held
-    assert registrar.table.count == held
-    assert come == [b"user%d@example.com" % number for number in range(held)]
+    stored_count = statuses.index(503)
+    assert stored_count >= 100
+    assert set(statuses[stored_count:]) == {503}
+    assert registrar.error_counts.table_full == 500 - stored_count
+    assert registrar.table.count == stored_count
+    assert come == [b"user%d@example.com" % number for number in range(stored_count)]
     seen = []
-    made.on_binding_event = lambda _, expected: seen.append(registrar.contacts(expected.aor))
+    instance.on_binding_event = lambda _, expected: seen.append(registrar.contacts(expected.aor))
     another = register(C1, C2, cseq=2, to=b"<sip:user0@example.com>")
-    assert made.save(another, registrar.source, LISTENER, NOW * 1000).status == 200
+    assert instance.save(another, registrar.source, LISTENER, NOW * 1000).status == 200
     assert seen == [[URI1]], "an existing record can still be updated"

@@ -29,11 +29,11 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
 
 
 def add_tombstone(table: LocationTable, version: int) -> None:
-    gone = make_binding_tombstone(Binding(C1), NOW, 7)
+    tombstone = make_binding_tombstone(Binding(C1), NOW, 7)
     # the newest tombstone of a record counts
     earlier = make_binding_tombstone(Binding(b"sip:earlier"), NOW, 7)
-    gone.version = version
-    commit_bindings(table, b"gone%d@x" % version, 0, [earlier, gone])
+    tombstone.version = version
+    commit_bindings(table, b"gone%d@x" % version, 0, [earlier, tombstone])
 
 
 def register(table: LocationTable, number: int) -> None:
@@ -47,11 +47,11 @@ def versions(table: LocationTable) -> list[int]:
     return sorted(int(name[4:-2]) for name in names if name.startswith(b"gone"))
 
 
-def collect(graves: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -> int:
+def collect(collector: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -> int:
     """Tick the collector until it is idle; return the number of records removed."""
     removed = 0
     for _ in range(200):
-        removed += graves.scan_next_batch(settled, limit)
+        removed += collector.scan_next_batch(settled, limit)
     return removed
 
 
@@ -68,43 +68,43 @@ def test_tombstones_may_use_a_quarter_of_the_table(table):
 def test_tombstones_known_to_all_nodes_are_removed_first(table, limit):
     for number in range(1, SHARE + 11):
         add_tombstone(table, number)
-    graves = TombstoneCollector(table)
+    collector = TombstoneCollector(table)
     settled = SHARE + 6
-    collect(graves, settled, limit)
+    collect(collector, settled, limit)
     assert not has_excess_tombstones(table)
     assert set(versions(table)) >= set(range(settled, SHARE + 11))
-    assert graves.deleted_unreplicated_count == 0
+    assert collector.deleted_unreplicated_count == 0
 
 
 def test_oldest_tombstones_are_removed_next(table):
     for number in range(1, SHARE + 11):
         add_tombstone(table, number)
-    graves = TombstoneCollector(table)
+    collector = TombstoneCollector(table)
     # The first scan collects ages and the second removes.
-    assert [graves.scan_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
-    assert graves.deleted_unreplicated_count == 10
+    assert [collector.scan_next_batch(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
+    assert collector.deleted_unreplicated_count == 10
     assert versions(table) == list(range(11, SHARE + 11))
     for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
         add_tombstone(table, number)
     table.commit(b"unreadable@x", 0, b"garbage", NOW, 1)
-    assert collect(graves, 1, limit=5) == 10
+    assert collect(collector, 1, limit=5) == 10
     assert versions(table) == list(range(21, SHARE + 21))
 
 
 def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
     for number in range(1, SHARE + 11):
         add_tombstone(table, number)
-    graves = TombstoneCollector(table)
-    graves.scan_next_batch(0, 10 * CAPACITY), graves.scan_next_batch(0, SHARE // 2)
-    assert graves.is_scanning
+    collector = TombstoneCollector(table)
+    collector.scan_next_batch(0, 10 * CAPACITY), collector.scan_next_batch(0, SHARE // 2)
+    assert collector.is_scanning
     for number in versions(table):
         key = b"gone%d@x" % number
         table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
-    assert (graves.scan_next_batch(0, 1), graves.is_scanning) == (0, False)
+    assert (collector.scan_next_batch(0, 1), collector.is_scanning) == (0, False)
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
             add_tombstone(table, number)
-    assert [graves.scan_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
+    assert [collector.scan_next_batch(0, 10 * CAPACITY) for _ in range(2)] == [0, SHARE + 4]
     assert versions(table) == list(range(103, SHARE + 103))
 
 
@@ -113,22 +113,26 @@ def test_last_free_slots_are_reserved_for_registrations(table):
         register(table, number)
     for number in range(1, 10):
         add_tombstone(table, number)
-    graves = TombstoneCollector(table)
-    collect(graves, settled=0)
-    assert (graves.deleted_unreplicated_count, versions(table)) == (4, [5, 6, 7, 8, 9])
+    collector = TombstoneCollector(table)
+    collect(collector, settled=0)
+    assert (collector.deleted_unreplicated_count, versions(table)) == (4, [5, 6, 7, 8, 9])
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
-    collect(graves, settled=0)
-    assert (versions(table), graves.scan_next_batch(0, 1), graves.is_scanning) == ([], 0, False)
+    collect(collector, settled=0)
+    assert (versions(table), collector.scan_next_batch(0, 1), collector.is_scanning) == (
+        [],
+        0,
+        False,
+    )
     assert table.count_aors_and_bindings() == (CAPACITY - 5, CAPACITY - 5)
 
 
 class TableOverride:
     """A table proxy that overrides selected methods."""
 
-    def __init__(self, table: LocationTable, **way: object) -> None:
+    def __init__(self, table: LocationTable, **overrides: object) -> None:
         self.table = table
-        self.__dict__ |= way
+        self.__dict__ |= overrides
 
     def __getattr__(self, name: str) -> object:
         return getattr(self.table, name)
@@ -137,14 +141,14 @@ class TableOverride:
 def test_record_changed_during_the_scan_is_kept(table):
     for number in range(1, SHARE + 3):
         add_tombstone(table, number)
-    graves = TombstoneCollector(table)
+    collector = TombstoneCollector(table)
     scan = table.scan(0, 10 * CAPACITY)
     _, stamp = table.read_with_commit_stamp(b"gone1@x")
     live = Binding(C1)
     live.version, live.origin = 1, 7
     assert commit_bindings(table, b"gone1@x", stamp, [live])
-    graves.table = TableOverride(table, scan=lambda *_: scan)  # a stale scan result
-    assert graves.scan_next_batch(2, 10) == 0
+    collector.table = TableOverride(table, scan=lambda *_: scan)  # a stale scan result
+    assert collector.scan_next_batch(2, 10) == 0
     assert table.count_aors_and_bindings() == (1, 1)
 
 
@@ -152,11 +156,11 @@ def test_lock_timeout_postpones_removal_to_a_later_scan(table):
     for number in range(1, SHARE + 3):
         add_tombstone(table, number)
 
-    def held(*record: object) -> bool:
+    def time_out(*record: object) -> bool:
         raise LockTimeout("held")
 
-    graves = TombstoneCollector(TableOverride(table, commit=held))
-    assert collect(graves, settled=1000) == graves.deleted_unreplicated_count == 0
+    collector = TombstoneCollector(TableOverride(table, commit=time_out))
+    assert collect(collector, settled=1000) == collector.deleted_unreplicated_count == 0
     assert collect(TombstoneCollector(table), settled=1000) == SHARE + 2
 
 

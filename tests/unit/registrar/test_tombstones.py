@@ -88,7 +88,9 @@ def test_every_change_gets_the_highest_version_in_the_record(node, change):
     node.clock = HybridClock()
     change(node)
     assert max(binding.version for binding in node.bindings()) > before
-    assert {b"sip:gone@h", b"*"} & set(tombstone_keys(node)), "removed bindings keep their tombstones"
+    assert {b"sip:gone@h", b"*"} & set(tombstone_keys(node)), (
+        "removed bindings keep their tombstones"
+    )
 
 
 def test_flow_tombstone_has_instance_and_reg_id(node):
@@ -146,9 +148,9 @@ def test_removing_an_unknown_contact_leaves_a_tombstone(node):
     )
     assert (result.status, result.headers, result.is_record_changed) == (200, b"", True)
     assert tombstone_keys(node) == [C1, b"<urn:uuid:a>\x001"]
-    theirs = Binding(C1, b"c1@phone", 1)
-    theirs.version, theirs.origin = (NOW * 1000 - 5) << 16, 8
-    merged = CODEC.merge(record(node), encode([theirs]))
+    remote = Binding(C1, b"c1@phone", 1)
+    remote.version, remote.origin = (NOW * 1000 - 5) << 16, 8
+    merged = CODEC.merge(record(node), encode([remote]))
     assert all(binding.flags & TOMBSTONE_FLAG for binding in decode(merged))
 
 
@@ -229,13 +231,13 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
 
 
 def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
-    theirs = make_binding_tombstone(Binding(C1), NOW, 8)
-    theirs.flags, theirs.expires, theirs.version = 0, NOW, 5
+    remote = make_binding_tombstone(Binding(C1), NOW, 8)
+    remote.flags, remote.expires, remote.version = 0, NOW, 5
     node.register(contact(C2, b";expires=60"))
-    (ours,) = node.bindings()
-    ours.expires = NOW
+    (local,) = node.bindings()
+    local.expires = NOW
     node.table.commit(
-        AOR, node.table.read_with_commit_stamp(AOR)[1], encode([ours, theirs]), NOW, 2
+        AOR, node.table.read_with_commit_stamp(AOR)[1], encode([local, remote]), NOW, 2
     )
     assert expire_bindings(node.table, AOR, BindingExpiryCutoffs(7, NOW, 5, 0)) == 1
     assert live(node) == [C1]

@@ -39,8 +39,8 @@ def test_a_policy_counts_and_bans(tmp_path, settings):
     file = tmp_path / "sipherd.toml"
     file.write_text(settings)
     kit = PolicyKit(settings=file) if settings else PolicyKit(tmp_path / "policy.py")
-    answers = [kit.request("OPTIONS", "sip:1@example.com")[-1].line[:3] for _ in range(3)]
-    assert answers == ["486", "404", "403"]
+    statuses = [kit.request("OPTIONS", "sip:1@example.com")[-1].line[:3] for _ in range(3)]
+    assert statuses == ["486", "404", "403"]
     assert kit.banned == {"192.0.2.1": 60}
     kit.advance(3_601)
     assert kit.request("OPTIONS", "sip:1@example.com")[-1].line[:3] == "486"

@@ -44,8 +44,8 @@ def test_concurrent_increments_on_two_nodes_add_up():
     assert one.merged_with(two) == two.merged_with(one)
     assert one.merged_with(two).value(NOW) == 42
     assert CODEC.merge(encode(one), encode(two)) == encode(one.merged_with(two))
-    theirs = encode(one.merged_with(two))
-    assert CODEC.merge(encode(one), theirs) is theirs, "the local record adds nothing to replicate"
+    remote = encode(one.merged_with(two))
+    assert CODEC.merge(encode(one), remote) is remote, "the local record adds nothing to replicate"
     both = counted(one.merged_with(two), 2, at_ms=NOW + 500)
     assert both.merged_with(one).value(NOW + 500) == 43
     assert both.value(NOW + 999) == 43
@@ -58,17 +58,19 @@ def test_concurrent_increments_on_two_nodes_add_up():
 
 
 def test_decrement_wins_over_the_earlier_higher_count():
-    more = counted(ScriptTableRecord(), 1, by=5)
-    less = counted(more, 1, by=-2)
-    assert less.merged_with(more) == more.merged_with(less) == less
-    assert less.value(NOW) == 3
+    incremented = counted(ScriptTableRecord(), 1, by=5)
+    decremented = counted(incremented, 1, by=-2)
+    assert (
+        decremented.merged_with(incremented) == incremented.merged_with(decremented) == decremented
+    )
+    assert decremented.value(NOW) == 3
 
 
 def test_node_that_lost_its_tables_continues_counting():
     before = counted(counted(ScriptTableRecord(), 1), 1, at_ms=NOW + 1)
-    anew = counted(ScriptTableRecord(), 1, at_ms=NOW + 5)
-    assert anew.merged_with(before).value(NOW + 5) == 3
-    assert counted(anew.merged_with(before), 1, at_ms=NOW + 6).value(NOW + 6) == 4
+    restarted = counted(ScriptTableRecord(), 1, at_ms=NOW + 5)
+    assert restarted.merged_with(before).value(NOW + 5) == 3
+    assert counted(restarted.merged_with(before), 1, at_ms=NOW + 6).value(NOW + 6) == 4
 
 
 def test_set_or_remove_overrides_earlier_but_not_later_increments():
@@ -130,7 +132,9 @@ def test_change_discards_expired_and_replaced_parts():
 
 def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
-    parts = tuple(PerNodeValue(version_at(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
+    parts = tuple(
+        PerNodeValue(version_at(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1)
+    )
     record = ScriptTableRecord(node_values=parts)
     assert (
         record.expires_at_ms
@@ -207,18 +211,18 @@ changes = st.lists(
 @given(changes)
 def test_nodes_converge(steps):
     nodes, now = [ScriptTableRecord(), ScriptTableRecord(), ScriptTableRecord()], NOW
-    for what, node, other, passes_ms in steps:
+    for operation, node, other, passes_ms in steps:
         now += passes_ms
-        record, here = nodes[node], version_at(now, node + 1)
-        if what == "hear":
+        record, version = nodes[node], version_at(now, node + 1)
+        if operation == "hear":
             nodes[node] = record.merged_with(nodes[other])
-        elif what == "remove":
-            nodes[node] = record.as_tombstone(here, now)
-        elif what == "count" and not isinstance(record.value(now), bytes):
-            nodes[node] = record.incremented(1, now + 1_000, here, now)
-        elif what != "count":
-            value = b"text" if what == "text" else 3
-            nodes[node] = record.with_value(value, now + 1_000, here, now)
+        elif operation == "remove":
+            nodes[node] = record.as_tombstone(version, now)
+        elif operation == "count" and not isinstance(record.value(now), bytes):
+            nodes[node] = record.incremented(1, now + 1_000, version, now)
+        elif operation != "count":
+            value = b"text" if operation == "text" else 3
+            nodes[node] = record.with_value(value, now + 1_000, version, now)
     one, two, three = nodes
     merged = one.merged_with(two).merged_with(three)
     assert merged == three.merged_with(one).merged_with(two) == merged.merged_with(two)
@@ -232,32 +236,33 @@ def test_nodes_converge(steps):
 
 def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
     body = encode(ScriptTableRecord((0, 0), 0, (PerNodeValue(version_at(NOW, 1), 1, NOW, b"x"),)))
-    kept = [
+    remaining = [
         CODEC.remove_expired_parts(body, 1, NOW // 1_000 + later, 30, 0)
         for later in (-1, 0, 29, 30)
     ]
-    assert kept == [body, body, body, None]
+    assert remaining == [body, body, body, None]
     ever = encode(ScriptTableRecord().with_value(b"x", NEVER_EXPIRES, version_at(NOW, 1), NOW))
     assert CODEC.remove_expired_parts(ever, 1, NOW, 30, version_at(NOW + 1, 1)[0]) is ever
-    for until_ms, stays in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
-        gone = encode(ScriptTableRecord((7, 1), until_ms))
+    for until_ms, expected in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
+        tombstone = encode(ScriptTableRecord((7, 1), until_ms))
         assert [
-            CODEC.remove_expired_parts(gone, 1, NOW // 1_000, 0, known) is gone for known in (7, 8)
-        ] == stays
+            CODEC.remove_expired_parts(tombstone, 1, NOW // 1_000, 0, cutoff) is tombstone
+            for cutoff in (7, 8)
+        ] == expected
 
 
 def test_live_and_removed_records_have_separate_stamps():
-    CODEC.compute_fingerprints(encode(there := counted(ScriptTableRecord(), 1)))
+    CODEC.compute_fingerprints(encode(live := counted(ScriptTableRecord(), 1)))
     assert CODEC.live_data_fingerprint
     assert not CODEC.tombstone_fingerprint
-    CODEC.compute_fingerprints(encode(there.as_tombstone(version_at(NOW + 1, 1), NOW + 1)))
+    CODEC.compute_fingerprints(encode(live.as_tombstone(version_at(NOW + 1, 1), NOW + 1)))
     assert CODEC.tombstone_fingerprint
     assert not CODEC.live_data_fingerprint
     stamps = {
-        CODEC.fingerprints(encode(each)) for each in (there, counted(there, 1), counted(there, 2))
+        CODEC.fingerprints(encode(each)) for each in (live, counted(live, 1), counted(live, 2))
     }
     assert len(stamps) == 3, "each counter state has its own fingerprint"
-    assert CODEC.highest_version(encode(there)) == version_at(NOW, 1)[0]
+    assert CODEC.highest_version(encode(live)) == version_at(NOW, 1)[0]
 
 
 def test_impossible_records_are_rejected():
@@ -298,4 +303,6 @@ def test_increment_can_restart_the_expiry_of_the_own_part():
     joined = shared.incremented(7, NOW + 5_000, version_at(NOW + 1, 3), NOW + 1, True)
     assert joined.value(NOW + 4_999) == 7
     text = ScriptTableRecord().with_value(b"5", NOW + 9, version_at(NOW, 1), NOW)
-    assert text.incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6
+    assert (
+        text.incremented(1, NOW + 5_000, version_at(NOW + 1, 1), NOW, True).value(NOW + 4_999) == 6
+    )

@@ -62,9 +62,9 @@ def test_get_set_setdefault_and_increment(bench):
     assert table.setdefault("b", 4) == 4
     assert [table.increment("b"), table.increment("b", -3), table.increment("c")] == [5, 2, 1]
     assert [table.remove("b"), table.remove("b"), table.get("b")] == [True, False, None]
-    held = bench.records.count
+    record_count = bench.records.count
     assert not table.remove("never there")
-    assert bench.records.count == held
+    assert bench.records.count == record_count
     assert table.increment("b") == 1
 
 
@@ -79,8 +79,8 @@ def test_entry_lifetimes(bench):
     bench.now_ms += 499
     assert table.get("brief") == 1
     bench.now_ms += 1
-    found = [table.get(key) for key in ("ever", "brief", "given", "usual")]
-    assert found == [1, None, None, 1]
+    values = [table.get(key) for key in ("ever", "brief", "given", "usual")]
+    assert values == [1, None, None, 1]
     assert not table.remove("brief"), "the entry has expired, although it is not swept yet"
     bench.now_ms += 59_499
     assert table.increment("usual") == 2
@@ -129,12 +129,12 @@ def test_number_lives_as_long_as_its_longest_lived_part(bench):
 
 
 def test_hook_runs_before_each_write(bench):
-    asked = []
-    table = bench.table.with_write_hook(lambda: asked.append(bench.table.get("a")))
+    calls = []
+    table = bench.table.with_write_hook(lambda: calls.append(bench.table.get("a")))
     table.set("a", 1)
     table.increment("a")
     table.get("a")
-    assert asked == [None, 1]
+    assert calls == [None, 1]
 
 
 def test_numbers_are_limited_to_62_bits(bench):
@@ -150,13 +150,13 @@ def test_numbers_are_limited_to_62_bits(bench):
 
 
 def test_latest_write_wins_even_if_the_local_clock_is_behind(bench):
-    theirs = ScriptTableRecord().with_value(
+    remote = ScriptTableRecord().with_value(
         b"theirs", NEVER_EXPIRES, (bench.now_ms + 5_000 << 16, 2), bench.now_ms
     )
-    assert bench.records.commit(b"x\0a", 0, encode(theirs), NEVER_EXPIRES, 1)
+    assert bench.records.commit(b"x\0a", 0, encode(remote), NEVER_EXPIRES, 1)
     bench.table.set("a", "ours")
-    ours = decode(bench.records.read(b"x\0a"))
-    assert ours.merged_with(theirs).value(bench.now_ms) == b"ours"
+    local = decode(bench.records.read(b"x\0a"))
+    assert local.merged_with(remote).value(bench.now_ms) == b"ours"
 
 
 def test_write_is_retried_after_a_concurrent_change(bench):
@@ -165,10 +165,10 @@ def test_write_is_retried_after_a_concurrent_change(bench):
     def now_ms() -> int:  # another writer increments during each clock read
         return others.pop().increment("a") and bench.now_ms if others else bench.now_ms
 
-    ours = ScriptTable(
+    local = ScriptTable(
         "x", bench.records, 60, ScriptTableContext(2, HybridClock(), now_ms, bench.counters)
     )
-    assert (ours.increment("a"), bench.table.get("a"), bench.records.gauge_total) == (10, 10, 1)
+    assert (local.increment("a"), bench.table.get("a"), bench.records.gauge_total) == (10, 10, 1)
     parts = decode(bench.records.read(b"x\0a")).node_values
     assert {part.created_version[1]: part.value for part in parts} == {1: 9, 2: 1}, (
         "each node increments its own part"
@@ -209,9 +209,9 @@ def test_expired_entry_is_kept_for_the_peer_grace_period(bench):
 def test_entry_set_during_the_sweep_is_kept(bench):
     class Overtaken(ScriptRecordStore):
         def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-            found = super().read_with_commit_stamp(key)
+            snapshot = super().read_with_commit_stamp(key)
             bench.table.setdefault("a", 2)  # by another process
-            return found
+            return snapshot
 
     bench.table.set("a", 1)
     bench.now_ms += 60_000
@@ -248,9 +248,9 @@ def test_eviction_searches_after_the_key_and_then_from_the_start(bench):
     ends = {10: 2, 20: 1, 40: 9, 50: 8, 60: 7}
     for bucket, end in ends.items():
         assert records.commit(keys[bucket], 0, b"record", end, 1)
-    for gone in (60, 50, 40, 20, 10):
+    for evicted in (60, 50, 40, 20, 10):
         assert records.evict_soonest_expiring(keys[30])
-        del ends[gone]
+        del ends[evicted]
         assert {key for key, _ in records.scan(0, 99)[0]} == {keys[bucket] for bucket in ends}
     assert not records.evict_soonest_expiring(keys[30])
 
@@ -271,9 +271,9 @@ def test_key_value_and_lifetime_limits(bench):
     for refused in ("ü" + "v" * (MAX_SCRIPT_TABLE_VALUE_BYTES - 1), 2**62 + 1, -(2**62) - 1):
         with pytest.raises(ValueError, match="in a table"):
             table.set("a", refused)
-    for odd in (None, 1.5, ["a"]):
+    for invalid in (None, 1.5, ["a"]):
         with pytest.raises(TypeError):
-            table.set("a", odd)
+            table.set("a", invalid)
     for wrong, by in ((TypeError, 1.5), (TypeError, "1"), (ValueError, 2**62 + 1)):
         with pytest.raises(wrong, match="a table"):
             table.increment("b", by)

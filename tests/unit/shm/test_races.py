@@ -64,8 +64,8 @@ OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20
 class InterruptingArena:
     """An arena proxy that interrupts its user before the n-th access of a given kind."""
 
-    def __init__(self, arena: Arena, kind: tuple[str, ...], moment: int) -> None:
-        self.arena, self.kind, self.left = arena, kind, moment
+    def __init__(self, arena: Arena, kind: tuple[str, ...], access_number: int) -> None:
+        self.arena, self.kind, self.left = arena, kind, access_number
         self.interrupt: Callable[[], object] = lambda: os.kill(os.getpid(), signal.SIGSTOP)
 
     def __getattr__(self, name: str) -> Any:
@@ -83,9 +83,9 @@ def use(found: Any, arena: Any) -> None:
         found.slabs.arena = arena
 
 
-def interrupted(found: Any, kind: tuple[str, ...], moment: int) -> InterruptingArena:
+def interrupted(found: Any, kind: tuple[str, ...], access_number: int) -> InterruptingArena:
     """Install an `InterruptingArena` arena on the table in this process and return it."""
-    arena = InterruptingArena(found.arena, kind, moment)
+    arena = InterruptingArena(found.arena, kind, access_number)
     use(found, arena)
     return arena
 
@@ -133,20 +133,20 @@ def found(tmp_path: Path) -> Iterator[LocationTable]:
 
 @pytest.fixture
 def other(found: LocationTable) -> Iterator[Other]:
-    made = Other(found)
-    yield made
-    if made.pid:
-        os.kill(made.pid, signal.SIGKILL)
-        wait(made.pid)
+    process = Other(found)
+    yield process
+    if process.pid:
+        os.kill(process.pid, signal.SIGKILL)
+        wait(process.pid)
 
 
 def unrelated_keys(found: LocationTable) -> list[bytes]:
     """Return one key per free list, none of which shares a stripe lock with alice."""
-    names, hers = (b"m%d" % number for number in range(1_000)), found.hash_key(b"alice")
+    names, alice_hash = (b"m%d" % number for number in range(1_000)), found.hash_key(b"alice")
     by_list = {
         found.hash_key(name) & 3: name
         for name in names
-        if (found.hash_key(name) ^ hers) & found.lock_stripe_mask
+        if (found.hash_key(name) ^ alice_hash) & found.lock_stripe_mask
     }
     return list(by_list.values())
 
@@ -159,31 +159,31 @@ def scan(found: LocationTable) -> bytes | None:
     return dict(found.scan_bucket(found.hash_key(b"alice") & found.bucket_mask)).get(b"alice")
 
 
-@pytest.mark.parametrize("look", [read, scan])
+@pytest.mark.parametrize("observe", [read, scan])
 @pytest.mark.parametrize("after", [NEW, None])
-def test_reader_never_returns_another_record_from_a_reused_slot(found, other, look, after):
+def test_reader_never_returns_another_record_from_a_reused_slot(found, other, observe, after):
     """The slot is freed and reused by another writer before the reader has copied it."""
-    arena, names, came = found.arena, unrelated_keys(found), [True]
+    arena, names, was_interrupted = found.arena, unrelated_keys(found), [True]
 
     def meanwhile(store: int) -> None:
         use(found, arena)
-        came.append(other.begin(store, lambda: put(found, b"alice", after)))
+        was_interrupted.append(other.begin(store, lambda: put(found, b"alice", after)))
         for key in names:
             put(found, key, FOREIGN)
 
     load = 0
-    while came:  # until the reader finishes before the interruption
+    while was_interrupted:  # until the reader finishes before the interruption
         load += 1
         for store in itertools.count(1):
             for key in names:
                 put(found, key, None)
             put(found, b"alice", OLD)
-            came.clear()
+            was_interrupted.clear()
             interrupted(found, LOADS, load).interrupt = partial(meanwhile, store)
-            assert look(found) in (OLD, after)
+            assert observe(found) in (OLD, after)
             use(found, arena)
             other.resume()
-            if came != [True]:
+            if was_interrupted != [True]:
                 break
     assert load > 2
 
@@ -284,32 +284,32 @@ Action = Callable[[Any], Any]
 
 
 def interleavings(
-    make: Callable[[], Any], first: Action, second: Action, least: int = 2
+    make: Callable[[], Any], first: Action, second: Action, min_accesses: int = 2
 ) -> Iterator[Any]:
     """Yield a fresh table and both results for every interleaving of two actions.
 
     `second` runs after `first` has accessed the memory once, then twice, and so on, until `first`
     finishes uninterrupted. It waits for any lock that `first` holds.
     """
-    for moment in itertools.count(1):
-        table, answers = make(), []
+    for access_number in itertools.count(1):
+        table, results = make(), []
 
-        def come(table: Any = table, answers: list[Any] = answers) -> None:
+        def come(table: Any = table, results: list[Any] = results) -> None:
             with suppress(LockTimeout):
-                answers.append(second(table))
+                results.append(second(table))
 
         other = type(table).from_arena(table.arena)
         table.arena.lock_wait_ns = 0
-        arena = interrupted(other, ("",), moment)
+        arena = interrupted(other, ("",), access_number)
         arena.interrupt = come
-        answer = first(other)
+        result = first(other)
         is_through, arena.left = arena.left > 0, 0
-        if not answers:
+        if not results:
             come()
-        yield table, answer, *answers
+        yield table, result, *results
         if is_through:
             break
-    assert moment > least
+    assert access_number > min_accesses
 
 
 def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
@@ -328,9 +328,9 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
     def push(inbox: Inbox) -> tuple[bool, int]:
         return inbox.push(1, b"", 7, b""), inbox.wakeup_request_id()
 
-    for inbox, (found, sleeps), (is_queued, wakes) in interleavings(make, rest, push):
-        assert not sleeps or found or not is_queued or wakes
-        assert len([*found, *inbox.pop_batch(9)]) == is_queued
+    for inbox, (messages, sleeps), (is_queued, wakes) in interleavings(make, rest, push):
+        assert not sleeps or messages or not is_queued or wakes
+        assert len([*messages, *inbox.pop_batch(9)]) == is_queued
 
 
 def test_change_at_any_moment_is_seen_or_wakes_the_reader():
@@ -362,8 +362,8 @@ def size(table: ProfileTable) -> int:
     return table.member_count(TRUNK, NOW)
 
 
-def join(who: bytes) -> Action:
-    return lambda table: table.join(TRUNK, who * 16, 7, 2, NOW)
+def join(member: bytes) -> Action:
+    return lambda table: table.join(TRUNK, member * 16, 7, 2, NOW)
 
 
 def sign(twin: int) -> Action:
@@ -371,7 +371,7 @@ def sign(twin: int) -> Action:
 
 
 def begin(row: int) -> Action:
-    return lambda words: PeriodicTaskCoordinator(words, row).try_begin_run(
+    return lambda integers: PeriodicTaskCoordinator(integers, row).try_begin_run(
         b"sweep", 1_000, 5_000, lambda row: True
     )
 
@@ -391,8 +391,8 @@ def begin(row: int) -> Action:
     ids=["last slot of a profile", "replayed credentials", "periodic task"],
 )
 def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expected):
-    for _, *got in interleavings(make, first, second):
-        assert sorted(got) == expected
+    for _, *results in interleavings(make, first, second):
+        assert sorted(results) == expected
 
 
 @pytest.mark.parametrize(
@@ -403,11 +403,11 @@ def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm,
     def ask(pipes: RateLimitTable) -> int:
         return pipes.check_request(b"trunk", 1, algorithm, now_ms)
 
-    for pipes, *asked in interleavings(
+    for pipes, *results in interleavings(
         lambda: RateLimitTable.create(None, 4, TIMING), ask, ask, 10
     ):
         counted = pipes.recently_admitted_count(pipes.find_pipe_offset(b"trunk"), algorithm, now_ms)
-        assert (asked.count(ADMITTED), counted, ask(pipes)) == (1, 1, REJECTED)
+        assert (results.count(ADMITTED), counted, ask(pipes)) == (1, 1, REJECTED)
 
 
 def test_concurrent_claims_give_a_gateway_one_row_and_add_up_failures():
@@ -435,17 +435,21 @@ def test_freshly_claimed_gateway_row_is_not_reassigned():
 
 def test_names_entered_concurrently_get_one_word_each():
     def enter(*names: bytes) -> Action:
-        return lambda words: {name: words.find_or_allocate(name) for name in names}
+        return lambda integers: {name: integers.find_or_allocate(name) for name in names}
 
-    for acts in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
-        for words, *got in interleavings(lambda: NamedSharedIntegers.create(None, 4), *acts):
-            assert got == [{name: words.find_offset(name) for name in each} for each in got]
+    for actions in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
+        for integers, *results in interleavings(
+            lambda: NamedSharedIntegers.create(None, 4), *actions
+        ):
+            assert results == [
+                {name: integers.find_offset(name) for name in each} for each in results
+            ]
 
 
-def apply_all(table: Any, *acts: Action) -> Any:
-    """Apply `acts` to the table and return it."""
-    for act in acts:
-        act(table)
+def apply_all(table: Any, *actions: Action) -> Any:
+    """Apply `actions` to the table and return it."""
+    for action in actions:
+        action(table)
     return table
 
 
@@ -495,24 +499,24 @@ CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
 
 
 @pytest.mark.parametrize("reads_first", [False, True])
-@pytest.mark.parametrize("what", CHANGES)
-def test_concurrent_reader_sees_the_old_or_the_new_state(what, reads_first):
-    make, change, look = CHANGES[what]
-    was = look(make())
-    for table, *answers in interleavings(
-        make, *((look, change) if reads_first else (change, look))
+@pytest.mark.parametrize("case", CHANGES)
+def test_concurrent_reader_sees_the_old_or_the_new_state(case, reads_first):
+    make, change, observe = CHANGES[case]
+    was = observe(make())
+    for table, *results in interleavings(
+        make, *((observe, change) if reads_first else (change, observe))
     ):
-        assert answers[not reads_first] in (was, look(table))
+        assert results[not reads_first] in (was, observe(table))
 
 
 def known_groups(table: ProfileTable) -> Callable[[], Any]:
     counts, known = ProfileCountTracker(table), {}
 
-    def look() -> dict[bytes, int]:
+    def observe() -> dict[bytes, int]:
         known.update(counts.changed_counts())
         return {key: count for key, count in known.items() if count}
 
-    return look
+    return observe
 
 
 def drain(workers: WorkerTable) -> None:
@@ -530,12 +534,12 @@ def drain(workers: WorkerTable) -> None:
 )
 def test_change_during_a_poll_is_seen_by_the_next_poll(make, change, follow):
     def begin(table: Any) -> Callable[[], Any]:
-        look = follow(table)
-        look()
-        return look
+        observe = follow(table)
+        observe()
+        return observe
 
-    for table, look, _ in interleavings(make, begin, change):
-        assert look() == follow(table)()
+    for table, observe, _ in interleavings(make, begin, change):
+        assert observe() == follow(table)()
 
 
 def test_ban_survives_a_concurrent_first_packet_from_its_source():
@@ -548,7 +552,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
         for n in range(1, 999)
         if empty._bucket_offset_for_source(n) == empty._bucket_offset_for_source(1)
     ][:6]
-    stranger = others.pop()
+    newcomer = others.pop()
 
     def make() -> FloodSourceTable:
         sources = FloodSourceTable.create(
@@ -562,10 +566,10 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
     def ban(sources: FloodSourceTable) -> bool:
         return sources.insert_and_ban(banned, 9_000, NOW)
 
-    for acts in ((hear, ban), (ban, hear)):
-        for sources, *_ in interleavings(make, *acts):
+    for actions in ((hear, ban), (ban, hear)):
+        for sources, *_ in interleavings(make, *actions):
             assert sources.list_bans(NOW) == [(banned, 9_000 - NOW)]
-    for sources, *_ in interleavings(make, ban, partial(hear, source=stranger)):
+    for sources, *_ in interleavings(make, ban, partial(hear, source=newcomer)):
         assert {source for source, _ in sources.list_bans(NOW)} <= {banned}
 
 
@@ -576,14 +580,14 @@ def deliver(past: History) -> list[UndeliveredEvent]:
 
 
 @pytest.mark.parametrize(
-    "look",
+    "observe",
     [
         lambda past: past.search(b"alice", 9),
         lambda past: [*past.newest_events_in_category(EventCategory.FAILURES)],
         deliver,
     ],
 )
-def test_event_evicted_while_being_read_is_complete_or_absent(look):
+def test_event_evicted_while_being_read_is_complete_or_absent(observe):
     events = [
         HistoryEvent(EventKind.CALL, number, b"alice@x", code=403 + number) for number in (0, 1)
     ]
@@ -600,10 +604,10 @@ def test_event_evicted_while_being_read_is_complete_or_absent(look):
         for _ in range(600):
             ring.append(b"\xff" * 999, 1, 1, 1, 1)
 
-    known = look(History(make()))
-    assert len(known) == 2
-    for _, found, _ in interleavings(make, lambda ring: look(History(ring)), displace, 9):
-        assert found in (known, known[:1], [])
+    complete = observe(History(make()))
+    assert len(complete) == 2
+    for _, seen, _ in interleavings(make, lambda ring: observe(History(ring)), displace, 9):
+        assert seen in (complete, complete[:1], [])
 
 
 def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path, monkeypatch):
@@ -613,20 +617,24 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
     def make() -> LocationTable:
         path = tmp_path / "table"
         path.unlink(missing_ok=True)
-        return apply_all(LocationTable.create(str(path), 64, seed=7), lambda it: put(it, b"alice", OLD))
+        return apply_all(
+            LocationTable.create(str(path), 64, seed=7), lambda it: put(it, b"alice", OLD)
+        )
 
     def replace(payload: bytes, *others: bytes) -> Action:
-        def act(table: LocationTable) -> bool:
+        def action(table: LocationTable) -> bool:
             for name in others:
                 put(table, name, payload)
             return table.commit(b"alice", stamp, payload, 1_000, 1)
 
-        return act
+        return action
 
     stamp, names = make().last_commit_stamp, unrelated_keys(make())
-    for table, *got in interleavings(make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30):
-        assert sorted(got) == [False, True]
-        assert read(table) == (NEW, FOREIGN)[got[1]] * 400
+    for table, *results in interleavings(
+        make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30
+    ):
+        assert sorted(results) == [False, True]
+        assert read(table) == (NEW, FOREIGN)[results[1]] * 400
         assert [table.read(name) for name in names] == [FOREIGN * 400] * 4
         reclaim_leaked_slots(table, 1_000_000)
         report = check_table(table)
@@ -637,12 +645,14 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
 @pytest.mark.parametrize("key", [b"alice", b"a" * 200])
 def test_skipped_change_entry_is_written_again(key):
     """The reader timed out on a writer that was briefly stalled."""
-    stands, moment = True, 0
+    stands, access_number = True, 0
     while stands:
-        moment += 1
+        access_number += 1
         ring = ChangeRing.create()
         reader, other = ChangeReader(ring), Other(ring)
-        stands = other.begin(moment, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64"))
+        stands = other.begin(
+            access_number, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64")
+        )
         table_changes = [
             *reader.read_changes(9, 0),
             *reader.read_changes(9, STALLED_WRITER_TIMEOUT_MS),
@@ -652,32 +662,32 @@ def test_skipped_change_entry_is_written_again(key):
             make_table_change(5, key)
         ]
         assert not reader.has_missed_changes
-    assert moment > 4
+    assert access_number > 4
 
 
 @pytest.mark.parametrize("key", [b"alice", b"a" * 60])
 def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
     """Neither its own change nor those that now occupy its position are lost unnoticed."""
-    for moment in itertools.count(1):
+    for access_number in itertools.count(1):
         ring = ChangeRing.create(units=64)
-        reader, found = ChangeReader(ring), []
+        reader, changes = ChangeReader(ring), []
 
-        def go_round(ring: Any = ring, reader: Any = reader, found: Any = found) -> None:
+        def go_round(ring: Any = ring, reader: Any = reader, changes: Any = changes) -> None:
             for number in range(64):
                 ring.append_change(1, b"%d" % number)
                 if number < 60:
-                    found += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
+                    changes += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
 
         writer = ChangeRing.from_arena(ring.arena)
-        arena = interrupted(writer, ("",), moment)
+        arena = interrupted(writer, ("",), access_number)
         arena.interrupt = go_round
         writer.append_change(5, key)
         if arena.left > 0:
             break
         for number in range(64, 70):
-            found += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
-        assert reader.has_missed_changes or len({change.key for change in found}) == 65
-    assert moment > 4
+            changes += reader.read_changes(9, number * STALLED_WRITER_TIMEOUT_MS)
+        assert reader.has_missed_changes or len({change.key for change in changes}) == 65
+    assert access_number > 4
 
 
 @pytest.mark.parametrize("story", ["the first joins", "another joins", "the last leaves"])
@@ -692,9 +702,9 @@ def test_profile_sweep_spares_a_member_that_is_joining(story):
         for number in range(before):
             assert members.join(key, bytes([number]) * 16, 7, 0, now)
         change = members.join if after else members.remove_member
-        given = (key, bytes([before]) * 16, 7, 0, now) if after else (key, bytes(16), now)
+        arguments = (key, bytes([before]) * 16, 7, 0, now) if after else (key, bytes(16), now)
         other, acquire = Other(members), members._lock_stripe
-        stands = other.begin(store, partial(change, *given))
+        stands = other.begin(store, partial(change, *arguments))
 
         def acquire_late(hash32: int, other: Other = other, acquire: Any = acquire) -> int:
             other.resume()

@@ -77,12 +77,12 @@ def test_addresses_that_collide_in_the_cache_stay_distinct():
 
 
 def test_address_cache_is_limited_under_a_flood_of_new_sources():
-    known = Address.parse(b"192.0.2.1", 5060)
-    assert Address.parse(b"192.0.2.1", 5060) is known
+    cached = Address.parse(b"192.0.2.1", 5060)
+    assert Address.parse(b"192.0.2.1", 5060) is cached
     for port in range(65_536):
         Address.parse(b"11.12.13.14", port)
-    assert Address.from_sockaddr(known.sockaddr) is not known
-    assert Address.parse(b"192.0.2.1", 5060) is not known
+    assert Address.from_sockaddr(cached.sockaddr) is not cached
+    assert Address.parse(b"192.0.2.1", 5060) is not cached
 
 
 def test_kernel_sockaddr_is_normalized():
@@ -150,10 +150,15 @@ def test_unicast():
 @pytest.mark.parametrize(("transport", "flow"), [(TCP, 0), (TLS, 0), (WS, 0x1F)])
 @pytest.mark.parametrize("host", [b"192.0.2.1", b"2001:db8::1"])
 def test_reach_string_round_trips_transport_and_flow(host, transport, flow):
-    way = address_with_transport(Address.parse(host, 5061), transport, flow)
-    found = address_from_uri_target(way.uri_target)
-    assert found == way
-    assert (found.host, found.port, found.transport, found.flow) == (host, 5061, transport, flow)
+    address = address_with_transport(Address.parse(host, 5061), transport, flow)
+    parsed = address_from_uri_target(address.uri_target)
+    assert parsed == address
+    assert (parsed.host, parsed.port, parsed.transport, parsed.flow) == (
+        host,
+        5061,
+        transport,
+        flow,
+    )
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ HEAD = [
 
 
 @pytest.mark.parametrize(
-    ("lines", "kind", "made"),
+    ("lines", "kind", "expected"),
     [
         (
             ["Content-Type: a/b", "Content-Length: 3"],
@@ -31,8 +31,8 @@ HEAD = [
         (["Content-Length:", "\t3", "X: 1"], "", ["Content-Length: 5", "X: 1"]),
     ],
 )
-def test_replacing_the_body_keeps_the_header_order(lines, kind, made):
+def test_replacing_the_body_keeps_the_header_order(lines, kind, expected):
     message = parse("\r\n".join(["", *HEAD, *lines, "", "old"]).encode())
     changed = with_body(message, b"other", kind.encode())
-    assert changed.data.decode().split("\r\n") == [*HEAD, *made, "", "other"]
+    assert changed.data.decode().split("\r\n") == [*HEAD, *expected, "", "other"]
     assert changed.body == b"other"

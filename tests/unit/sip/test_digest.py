@@ -61,8 +61,10 @@ def read(value: bytes) -> Credentials:
     return credentials
 
 
-def ha1(given: Credentials, password: bytes) -> bytes:
-    return compute_ha1(HASH_BY_ALGORITHM[given.algorithm], given.username, given.realm, password)
+def ha1(credentials: Credentials, password: bytes) -> bytes:
+    return compute_ha1(
+        HASH_BY_ALGORITHM[credentials.algorithm], credentials.username, credentials.realm, password
+    )
 
 
 def test_the_examples_of_the_rfcs():
@@ -102,8 +104,8 @@ def test_response_matches_a_reference_implementation(algorithm, qop):
     a2 = h(b"REGISTER:sip:x" + (b":" + h(b"body") if qop == b"auth-int" else b""))
     expected = h(b":".join((a1, b"n", b"0000000A", b"c", qop, a2)))
     verifier = DigestVerifier()
-    found = verifier.expected_response(credentials, b"REGISTER", b"body", ha1(credentials, b"p"))
-    assert (found, len(found)) == (expected, size)
+    actual = verifier.expected_response(credentials, b"REGISTER", b"body", ha1(credentials, b"p"))
+    assert (actual, len(actual)) == (expected, size)
     assert verifier.secret_hash_count == 1 + DIGEST_NAMES[algorithm].endswith(b"-sess")
 
 
@@ -126,15 +128,15 @@ def test_dummy_ha1s_for_unknown_users_have_the_real_lengths():
 @pytest.mark.parametrize(("count", "size"), [(1_100, 400), (200, 2_000)])
 def test_verifier_cache_is_limited(count, size):
     value = b'Digest username=u,realm=r,nonce=n,response="",uri=sip:%0*d'
-    given = [read(value % (size, number)) for number in range(count)]
+    parsed = [read(value % (size, number)) for number in range(count)]
     verifier = DigestVerifier()
     tracemalloc.start()
-    for credentials in given:
+    for credentials in parsed:
         verifier.is_response_correct(credentials, b"REGISTER", b"", DUMMY_HA1S[0])
-    kept, _ = tracemalloc.get_traced_memory()
+    allocated, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert verifier.secret_hash_count == count
-    assert kept < count * size / 2
+    assert allocated < count * size / 2
 
 
 def test_challenges():
@@ -158,8 +160,8 @@ GOOD = (
 
 def without(name: bytes) -> bytes:
     """GOOD without one parameter."""
-    kept = [part for part in GOOD[7:].split(b", ") if not part.startswith(name + b"=")]
-    return b"Digest " + b", ".join(kept)
+    parts = [part for part in GOOD[7:].split(b", ") if not part.startswith(name + b"=")]
+    return b"Digest " + b", ".join(parts)
 
 
 def test_rfc_3261_example_credentials_are_parsed():

@@ -49,16 +49,16 @@ def authorization_params(login: DigestClient, body: bytes = b"") -> list[dict[by
 def respond_to(*challenges: str, password: bytes = b"Circle of Life") -> dict[bytes, bytes]:
     credentials = mufasa(password)
     assert credentials.accept_challenge(challenge_response(*challenges))
-    (found,) = authorization_params(credentials)
-    return found
+    (params,) = authorization_params(credentials)
+    return params
 
 
 @pytest.mark.parametrize(("algorithm", "response"), [("MD5", IN_MD5), ("SHA-256", IN_SHA_256)])
 def test_the_examples_of_rfc_7616(algorithm, response):
-    found = respond_to(HEAD + algorithm)
-    assert found[b"response"] == response
-    assert found[b"opaque"] == b"FQhe/qaU925kfnzjCev0ciny7QMkPqMAFRtzCUYo5tdS"
-    assert (found[b"qop"], found[b"nc"], found[b"cnonce"]) == (b"auth", b"00000001", CNONCE)
+    params = respond_to(HEAD + algorithm)
+    assert params[b"response"] == response
+    assert params[b"opaque"] == b"FQhe/qaU925kfnzjCev0ciny7QMkPqMAFRtzCUYo5tdS"
+    assert (params[b"qop"], params[b"nc"], params[b"cnonce"]) == (b"auth", b"00000001", CNONCE)
 
 
 @pytest.mark.parametrize(("algorithm", "name"), [("MD5-sess", "md5"), ("SHA-256-sess", "sha256")])
@@ -68,11 +68,11 @@ def test_sess_algorithms_use_a_session_ha1(algorithm, name):
     def digest(*texts: bytes) -> bytes:
         return hashlib.new(name, b":".join(texts)).hexdigest().encode()
 
-    found = respond_to(HEAD + algorithm)
-    nonce, realm = found[b"nonce"], b"http-auth@example.org"
+    params = respond_to(HEAD + algorithm)
+    nonce, realm = params[b"nonce"], b"http-auth@example.org"
     secret = digest(digest(b"Mufasa", realm, b"Circle of Life"), nonce, CNONCE)
     expected = digest(secret, nonce, b"00000001", CNONCE, b"auth", digest(*GET[:2]))
-    assert (found[b"algorithm"], found[b"response"]) == (algorithm.encode(), expected)
+    assert (params[b"algorithm"], params[b"response"]) == (algorithm.encode(), expected)
 
 
 def test_strongest_known_algorithm_is_chosen():
@@ -85,8 +85,8 @@ def test_strongest_known_algorithm_is_chosen():
 def test_stored_ha1_replaces_the_password_only_for_its_algorithm():
     stored = b"0x3d78807defe7de2157e2b0b6573a855f"  # an MD5 HA1
     for written in (stored, b"0x" + stored[2:].upper()):
-        found = respond_to(HEAD + "SHA-256", HEAD + "MD5", password=written)
-        assert (found[b"algorithm"], found[b"response"]) == (b"MD5", IN_MD5)
+        params = respond_to(HEAD + "SHA-256", HEAD + "MD5", password=written)
+        assert (params[b"algorithm"], params[b"response"]) == (b"MD5", IN_MD5)
     assert not mufasa(stored).accept_challenge(challenge_response(HEAD + "SHA-256"))
     assert not mufasa(b"0x" + stored[2:] * 2).accept_challenge(challenge_response(HEAD + "MD5"))
 
@@ -106,19 +106,21 @@ def test_auth_int_covers_the_body():
 
 
 def test_challenge_without_qop_uses_the_rfc_2069_form():
-    found = respond_to('Digest realm="a \\"b\\"", nonce="n", opaque=""')
-    assert (found[b"realm"], found[b"opaque"]) == (b'a "b"', b"")
-    assert {*found} == {*b"username realm nonce uri response algorithm opaque".split()}
+    params = respond_to('Digest realm="a \\"b\\"", nonce="n", opaque=""')
+    assert (params[b"realm"], params[b"opaque"]) == (b'a "b"', b"")
+    assert {*params} == {*b"username realm nonce uri response algorithm opaque".split()}
     ha1, ha2 = md5('Mufasa:a "b":Circle of Life'), md5("GET:/dir/index.html")
-    assert found[b"response"].decode() == md5(f"{ha1}:n:{ha2}")
+    assert params[b"response"].decode() == md5(f"{ha1}:n:{ha2}")
     assert respond_to('Digest realm="r", nonce="n", algorithm=MD5-sess')[b"cnonce"] == CNONCE
 
 
 def test_quotes_and_backslashes_round_trip():
     credentials = DigestClient(b'dom\\"a"', b"secret")
-    assert credentials.accept_challenge(challenge_response(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
-    (found,) = authorization_params(credentials)
-    texts = [found[name] for name in (b"username", b"realm", b"nonce", b"opaque")]
+    assert credentials.accept_challenge(
+        challenge_response(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"')
+    )
+    (params,) = authorization_params(credentials)
+    texts = [params[name] for name in (b"username", b"realm", b"nonce", b"opaque")]
     assert texts == [b'dom\\"a"', b"r\\", b'n"', b'\\"o']
 
 
@@ -135,14 +137,20 @@ def test_unsupported_challenges_are_ignored():
 def test_second_challenge_is_a_rejection_unless_stale():
     credentials = mufasa()
     assert credentials.accept_challenge(challenge_response('Digest realm="r", nonce="1"'))
-    assert not credentials.accept_challenge(challenge_response('Digest realm="r", nonce="2", stale=false'))
-    assert credentials.accept_challenge(challenge_response('Digest realm="r", nonce="3", stale=TRUE'))
+    assert not credentials.accept_challenge(
+        challenge_response('Digest realm="r", nonce="2", stale=false')
+    )
+    assert credentials.accept_challenge(
+        challenge_response('Digest realm="r", nonce="3", stale=TRUE')
+    )
     assert [each[b"nonce"] for each in authorization_params(credentials)] == [b"3"]
 
 
 def test_each_challenging_realm_gets_its_credentials():
     credentials = mufasa()
-    assert credentials.accept_challenge(challenge_response('Digest realm="proxy", nonce="1"', status=407))
+    assert credentials.accept_challenge(
+        challenge_response('Digest realm="proxy", nonce="1"', status=407)
+    )
     assert credentials.accept_challenge(challenge_response('Digest realm="server", nonce="2"'))
     assert credentials.accept_challenge(
         challenge_response('Digest realm="another proxy", nonce="3"', status=407)

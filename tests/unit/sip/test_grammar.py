@@ -20,9 +20,9 @@ VIA_TO_CSEQ = (
 )
 
 
-def concatenations(pieces: Sequence[bytes], most: int) -> Iterator[bytes]:
-    """Yield every concatenation of at most `most` of the pieces."""
-    for count in range(most + 1):
+def concatenations(pieces: Sequence[bytes], max_pieces: int) -> Iterator[bytes]:
+    """Yield every concatenation of at most `max_pieces` of the pieces."""
+    for count in range(max_pieces + 1):
         yield from map(b"".join, product(pieces, repeat=count))
 
 
@@ -37,9 +37,9 @@ def behind_user(text: bytes) -> Parts:
 
 
 def via(text: bytes) -> Parts:
-    found = parse_via(b"SIP/2.0/UDP h" + text)
-    rport = {-1: b"", 0: b"rport"}.get(found.rport, b"rport=%d" % found.rport)
-    return b"%d" % found.port if found.port else b"", found.branch, rport, found.received
+    parsed = parse_via(b"SIP/2.0/UDP h" + text)
+    rport = {-1: b"", 0: b"rport"}.get(parsed.rport, b"rport=%d" % parsed.rport)
+    return b"%d" % parsed.port if parsed.port else b"", parsed.branch, rport, parsed.received
 
 
 def party(text: bytes) -> Parts:
@@ -98,15 +98,15 @@ RULES: dict[Callable[[bytes], Parts], tuple[list[bytes], int, str]] = {
 
 @pytest.mark.parametrize("read", RULES, ids=lambda read: read.__name__)
 def test_every_short_string_is_parsed_like_the_regex(read):
-    pieces, most, rule = RULES[read]
-    for text in concatenations(pieces, most):
+    pieces, max_pieces, rule = RULES[read]
+    for text in concatenations(pieces, max_pieces):
         matched = re.fullmatch(rule.encode(), text)
         expected = matched and tuple(part.strip(b' "') for part in matched.groups(b""))
         try:
-            found = read(text)
+            parsed = read(text)
         except BadMessage:
-            found = None
-        assert found == expected, text
+            parsed = None
+        assert parsed == expected, text
 
 
 REJECTED: dict[Callable[[bytes], object], list[bytes]] = {

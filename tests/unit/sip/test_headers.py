@@ -58,10 +58,10 @@ def test_via_excludes_trailing_whitespace_and_semicolons(sent_by, params):
 
 
 @pytest.mark.parametrize(
-    "odd", [b"h:0;branch=a", b"h:;branch=a", b"h;receiver=1;branch=a", b"h;received_1;branch=a"]
+    "value", [b"h:0;branch=a", b"h:;branch=a", b"h;receiver=1;branch=a", b"h;received_1;branch=a"]
 )
-def test_via_with_an_empty_port_or_lookalike_parameters(odd):
-    via = parse_via(b"SIP/2.0/UDP " + odd)
+def test_via_with_an_empty_port_or_lookalike_parameters(value):
+    via = parse_via(b"SIP/2.0/UDP " + value)
     assert (via.host, via.port, via.branch, via.received) == (b"h", 0, b"a", b"")
 
 
@@ -97,7 +97,7 @@ def test_name_addr_rejects_two_addresses(value):
 
 
 @pytest.mark.parametrize(
-    ("value", "display", "uri", "made"),
+    ("value", "display", "uri", "expected"),
     [
         (b"Al  <sip:a@b>;tag=1", None, b"sip:c@d", b"Al <sip:c@d>;tag=1"),
         (b'"A, l"<sip:a@b>', None, None, b'"A, l" <sip:a@b>'),
@@ -105,8 +105,8 @@ def test_name_addr_rejects_two_addresses(value):
         (b"sip:a@b;tag=1;x", b'\\"', None, rb'"\\\"" <sip:a@b>;tag=1;x'),
     ],
 )
-def test_replacing_display_name_or_uri_keeps_the_parameters(value, display, uri, made):
-    assert rewrite_name_addr(parse_name_addr(value), display, uri) == made
+def test_replacing_display_name_or_uri_keeps_the_parameters(value, display, uri, expected):
+    assert rewrite_name_addr(parse_name_addr(value), display, uri) == expected
 
 
 def test_contact_uri_returns_the_first_contact():

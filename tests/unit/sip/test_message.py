@@ -71,13 +71,13 @@ def test_offsets_cover_the_message_without_a_gap():
 
 def test_header_order_does_not_matter():
     first, *lines = REGISTER.replace(b"k: gruu\r\n", b"").split(b"\r\n")[:-2]
-    found = []
+    results = []
     for at in range(len(lines)):
         m = parse(b"\r\n".join([first, *lines[at:], *lines[:at], b"", b""]))
-        said = [getattr(m, name) for name in FIELDS.split()]
-        said += [(m.header(number), m.headers(number)) for number in range(len(h.HEADER_NAMES))]
-        found.append([*said, m.from_addr.raw, m.to_addr.raw, m.via.raw, build_cancel(m)])
-    assert all(each == found[0] for each in found)
+        values = [getattr(m, name) for name in FIELDS.split()]
+        values += [(m.header(number), m.headers(number)) for number in range(len(h.HEADER_NAMES))]
+        results.append([*values, m.from_addr.raw, m.to_addr.raw, m.via.raw, build_cancel(m)])
+    assert all(each == results[0] for each in results)
 
 
 @pytest.mark.parametrize("number", [-1, 64, 1000])
@@ -125,10 +125,10 @@ def test_structured_fields_are_parsed_lazily():
 
 
 def test_methods():
-    known = (
+    methods = (
         "INVITE ACK BYE CANCEL REGISTER OPTIONS PRACK UPDATE INFO REFER SUBSCRIBE NOTIFY MESSAGE"
     )
-    for method in [*known.split(), "PUBLISH", "INVITED", "SIP2", "invite", "X", "OPTION%"]:
+    for method in [*methods.split(), "PUBLISH", "INVITED", "SIP2", "invite", "X", "OPTION%"]:
         data = REGISTER.replace(b"REGISTER", method.encode())
         m = parse(data)
         assert m.method == m.cseq_method == method
@@ -160,8 +160,8 @@ def test_every_name_is_found_in_any_case():
     text = REGISTER[:200].split(b"\r\n")[0].decode() + "\n"
     text += "Via: SIP/2.0/UDP h\nFrom: <sip:a@b>\nTo: <sip:c@d>\nCall-ID: a\nCSeq: 1 REGISTER\n"
     m = parse(wire(text + "".join(f"{name.replace('_', '-')}: x\n" for name in others)))
-    found = [m.header_line_offsets(index)[0] for index in range(5, m.header_count)]
-    assert found == list(others.values())
+    header_ids = [m.header_line_offsets(index)[0] for index in range(5, m.header_count)]
+    assert header_ids == list(others.values())
     assert len({*numbers.values()}) == len(numbers) == len(h.HEADER_NAMES) - 2
     for name, number in numbers.items():
         assert h.HEADER_NAMES[number].upper().replace(b"-", b"_") == name.encode()
@@ -179,9 +179,9 @@ def test_leading_blank_lines_are_skipped():
     m = parse(b"\r\n\r\n" + REGISTER)
     assert m.start == 4
     assert m.call_id == parse(REGISTER).call_id
-    for odd in (b"\rX" + REGISTER, REGISTER[:-1] + b"X"):
+    for malformed in (b"\rX" + REGISTER, REGISTER[:-1] + b"X"):
         with pytest.raises(BadMessage):
-            parse(odd)
+            parse(malformed)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,8 @@ def test_a_tab_or_a_fold_is_white_space_around_a_value():
     m = parse(build_request(lines=b"Z:\t a\tb \t\r\nZ:\r\n\tc\r\nZ: \t\r\n"))
     assert m.named(b"z") == [b"a\tb", b"c", b""]
     assert (
-        parse(build_request().replace(b"branch=", b"branch= ")).sent_by_and_branch() == b"h;branch=z9hG4bK1"
+        parse(build_request().replace(b"branch=", b"branch= ")).sent_by_and_branch()
+        == b"h;branch=z9hG4bK1"
     )
     assert parse(RESPONSE.replace(b"Ringing", b"It\trings")).reason == b"It\trings"
 
@@ -299,11 +300,11 @@ def test_other_bytes_are_accepted_at_any_position(good, at):
 
 
 @pytest.mark.parametrize(
-    ("least", "overlong"),
+    ("shortest", "overlong"),
     [(b"\xc2\x80", b"\xc1\xbf"), (b"\xe0\xa0\x80", b"\xe0\x9f\xbf"), (b"\xf0\x90", b"\xf0\x8f")],
 )
-def test_overlong_utf8_is_rejected(least, overlong):
-    assert parse(REGISTER.replace(b"phone 1.0", least)).named(b"User-Agent") == [least]
+def test_overlong_utf8_is_rejected(shortest, overlong):
+    assert parse(REGISTER.replace(b"phone 1.0", shortest)).named(b"User-Agent") == [shortest]
     with pytest.raises(BadMessage, match="Overlong"):
         parse(REGISTER.replace(b"phone 1.0", overlong))
 
@@ -323,10 +324,10 @@ def test_duplicate_singleton_header_is_rejected(name):
 
 def test_status_line_length_is_limited():
     headers = RESPONSE[RESPONSE.index(b"\r\n") :]
-    most = bounds.MAX_REQUEST_LINE_BYTES - len(b"SIP/2.0 200 ")
-    assert parse(b"SIP/2.0 200 " + b"x" * most + headers).status == 200
+    limit = bounds.MAX_REQUEST_LINE_BYTES - len(b"SIP/2.0 200 ")
+    assert parse(b"SIP/2.0 200 " + b"x" * limit + headers).status == 200
     with pytest.raises(BadMessage, match="too long"):
-        parse(b"SIP/2.0 200 " + b"x" * (most + 1) + headers)
+        parse(b"SIP/2.0 200 " + b"x" * (limit + 1) + headers)
 
 
 def build_request(
@@ -347,20 +348,40 @@ def build_request(
 
 SIZE_LIMITS = {
     "URI": (bounds.MAX_SIP_URI_BYTES, lambda n: build_request(b"sip:" + b"h" * (n - 4)), 414),
-    "parameters": (bounds.MAX_HEADER_OR_URI_PARAMS, lambda n: build_request(b"sip:h" + b";a" * n), 400),
+    "parameters": (
+        bounds.MAX_HEADER_OR_URI_PARAMS,
+        lambda n: build_request(b"sip:h" + b";a" * n),
+        400,
+    ),
     "method": (64, lambda n: build_request(method=b"M" * n), 400),
     "tag": (bounds.MAX_FROM_TO_TAG_BYTES, lambda n: build_request(tag=b"1" * n), 400),
     "Call-ID": (bounds.MAX_CALL_ID_BYTES, lambda n: build_request(call_id=b"1" * n), 400),
-    "name": (bounds.MAX_HEADER_NAME_BYTES, lambda n: build_request(lines=b"X" * n + b": 1\r\n"), 400),
+    "name": (
+        bounds.MAX_HEADER_NAME_BYTES,
+        lambda n: build_request(lines=b"X" * n + b": 1\r\n"),
+        400,
+    ),
     "line": (
         bounds.MAX_HEADER_LINE_BYTES,
         lambda n: build_request(lines=b"X:" + b"1" * (n - 4) + b"\r\n"),
         400,
     ),
     "lines": (bounds.MAX_HEADER_LINES, lambda n: build_request(lines=b"X: 1\r\n" * (n - 5)), 400),
-    "hops": (bounds.MAX_VIA_HOPS, lambda n: build_request(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)), 483),
-    "Max-Forwards": (bounds.MAX_FORWARDS, lambda n: build_request(lines=b"Max-Forwards: %d\r\n" % n), 400),
-    "datagram": (bounds.MAX_DATAGRAM_BYTES, lambda n: build_request() + b"x" * (n - len(build_request())), 513),
+    "hops": (
+        bounds.MAX_VIA_HOPS,
+        lambda n: build_request(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)),
+        483,
+    ),
+    "Max-Forwards": (
+        bounds.MAX_FORWARDS,
+        lambda n: build_request(lines=b"Max-Forwards: %d\r\n" % n),
+        400,
+    ),
+    "datagram": (
+        bounds.MAX_DATAGRAM_BYTES,
+        lambda n: build_request() + b"x" * (n - len(build_request())),
+        513,
+    ),
 }
 
 
@@ -380,8 +401,8 @@ def test_from_and_to_need_one_address_and_a_tag_within_the_limit(name, value):
 
 @pytest.mark.parametrize("name", SIZE_LIMITS)
 def test_size_limits_are_exact(name):
-    most, message, status = SIZE_LIMITS[name]
-    assert parse(message(most)).uri.host.startswith(b"h")
+    limit, message, status = SIZE_LIMITS[name]
+    assert parse(message(limit)).uri.host.startswith(b"h")
     with pytest.raises(BadMessage) as caught:
-        assert parse(message(most + 1)).uri
+        assert parse(message(limit + 1)).uri
     assert caught.value.status == status

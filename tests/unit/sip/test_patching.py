@@ -77,10 +77,10 @@ def test_top_via_fixed(params, source, fixed):
     request = parse(INVITE.replace(value, value + params))
     datagram = Address.parse(source, 40000)
     for sender in (datagram, address_with_transport(datagram, TCP, 7)):
-        found = top_via_with_received(request, sender)
-        assert found == value + fixed
-        assert parse(build_response(request, 200, b"OK", source=sender)).values(h.VIA)[0] == found
-    assert parse_via(found).branch == b"z9hG4bK-first"
+        via = top_via_with_received(request, sender)
+        assert via == value + fixed
+        assert parse(build_response(request, 200, b"OK", source=sender)).values(h.VIA)[0] == via
+    assert parse_via(via).branch == b"z9hG4bK-first"
 
 
 def test_rport_is_filled_in_place():
@@ -137,13 +137,13 @@ def test_forwarded_request_changes_only_what_it_must():
 
 
 @pytest.mark.parametrize(
-    ("line", "given", "left"),
+    ("line", "max_forwards", "left"),
     [(b"Max-Forwards: 70\r\n", -1, 70), (b"Max-Forwards: 70\r\n", 0, 0), (b"", 70, 70)],
 )
-def test_forwarded_request_sets_max_forwards(line, given, left):
+def test_forwarded_request_sets_max_forwards(line, max_forwards, left):
     request = parse(REGISTER.replace(b"Max-Forwards: 70\r\n", line))
     sent = build_forwarded_request(
-        request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", given, insert=b"A: b\r\n"
+        request, b"sip:x", OUR_VIA, b"SIP/2.0/UDP h", max_forwards, insert=b"A: b\r\n"
     )
     assert parse(sent).max_forwards == left
     assert sent.startswith(b"REGISTER sip:x SIP/2.0\r\n" + OUR_VIA + b"A: b\r\n")
@@ -205,16 +205,16 @@ def test_bytes_after_the_body_are_not_passed_on():
 @pytest.mark.parametrize("too_many", [b"", b";", b" ; ;"])
 @pytest.mark.parametrize("between", [b"\r\nVia: ", b",", b" , "])
 def test_forwarded_response_loses_its_first_via(too_many, between):
-    came = b"\r\n" + RESPONSE.replace(b"ours\r\nVia: ", b"ours" + too_many + between)
-    assert build_forwarded_response(parse(came)) == RESPONSE.replace(OUR_VIA, b"")
+    received = b"\r\n" + RESPONSE.replace(b"ours\r\nVia: ", b"ours" + too_many + between)
+    assert build_forwarded_response(parse(received)) == RESPONSE.replace(OUR_VIA, b"")
 
 
 def test_forwarded_response_edits():
     message = parse(RESPONSE)
     contact = message.first_header_index(h.CONTACT)
-    made = parse(build_forwarded_response(message, ((contact, b"<sip:x>"),), b"X-A: b\r\n"))
-    assert made.header(h.CONTACT) == b"<sip:x>"
-    assert made.named(b"x-a") == [b"b"]
+    forwarded = parse(build_forwarded_response(message, ((contact, b"<sip:x>"),), b"X-A: b\r\n"))
+    assert forwarded.header(h.CONTACT) == b"<sip:x>"
+    assert forwarded.named(b"x-a") == [b"b"]
     assert parse(build_forwarded_response(message, ((contact, b""),))).header(h.CONTACT) == b""
 
 
@@ -256,9 +256,9 @@ def written(draft: BytesBuilder, pieces: list[bytes | int]) -> bytes:
 
 
 @given(PIECES, PIECES)
-def test_draft_concatenates_pieces_in_order(first, then):
+def test_draft_concatenates_pieces_in_order(first, more_pieces):
     draft = BytesBuilder()
-    for pieces in (first, then):  # the second run reuses the buffer
+    for pieces in (first, more_pieces):  # the second run reuses the buffer
         expected = b"".join(one if isinstance(one, bytes) else b"%d" % one for one in pieces)
         assert written(draft, pieces) == expected
 
@@ -292,7 +292,7 @@ def test_taken_bytes_are_not_affected_by_buffer_reuse():
 
 
 @pytest.mark.parametrize(
-    ("transport", "sent_by", "place", "name"),
+    ("transport", "sent_by", "expected", "name"),
     [
         (TCP, b"phone.example.com", b"192.0.2.7:5060", b""),
         (TLS, b"phone.example.com", b"192.0.2.7:5061", b"phone.example.com"),
@@ -303,14 +303,14 @@ def test_taken_bytes_are_not_affected_by_buffer_reuse():
     ],
 )
 def test_response_falls_back_to_the_via_after_the_connection_closed(
-    transport, sent_by, place, name
+    transport, sent_by, expected, name
 ):
-    gone = address_with_transport(Address.parse(b"192.0.2.7", 40_000), transport, 9)
+    closed = address_with_transport(Address.parse(b"192.0.2.7", 40_000), transport, 9)
     data = INVITE.replace(b"UDP 192.0.2.10:5060", b"TCP " + sent_by, 1)
-    found = reconnect_address(build_response(parse(data), 200, b"OK", b"t"), gone)
-    if place is None:
-        assert found is None
+    fallback = reconnect_address(build_response(parse(data), 200, b"OK", b"t"), closed)
+    if expected is None:
+        assert fallback is None
     else:
-        assert found is not None
-        assert (found.hostport, found.transport, found.flow) == (place, transport, 0)
-        assert found.name == name
+        assert fallback is not None
+        assert (fallback.hostport, fallback.transport, fallback.flow) == (expected, transport, 0)
+        assert fallback.name == name

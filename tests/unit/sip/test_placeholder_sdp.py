@@ -16,7 +16,7 @@ OFFER = (
 
 
 @pytest.mark.parametrize(
-    ("direction", "is_heard", "answered"),
+    ("direction", "sends_media", "answered"),
     [
         (b"", True, "sendrecv"),
         (b"", False, "inactive"),
@@ -24,8 +24,8 @@ OFFER = (
         (b"a=inactive\r\n", False, "inactive"),
     ],
 )
-def test_audio_is_accepted_and_other_streams_are_rejected(direction, is_heard, answered):
-    text = build_placeholder_sdp(OFFER % direction, LOCAL_ADDRESS, 3, is_heard)
+def test_audio_is_accepted_and_other_streams_are_rejected(direction, sends_media, answered):
+    text = build_placeholder_sdp(OFFER % direction, LOCAL_ADDRESS, 3, sends_media)
     assert text.startswith(b"v=0\r\no=- 1 3 IN IP4 192.0.2.1\r\n")
     audio, video = parse_sdp(text).streams
     assert (audio.port, audio.protocol, audio.codecs) == (9, "RTP/SAVP", ["OPUS", "PCMA"])
@@ -39,13 +39,15 @@ def test_offer_has_the_common_codecs():
     text = build_placeholder_sdp(b"", parse_address(b"2001:db8::1", 5060), 1, False)
     assert text.count(b" IN IP6 2001:db8::1\r\n") == 1
     (audio,) = parse_sdp(text).streams
-    known = ["PCMA", "PCMU", "G722", "TELEPHONE-EVENT"]
-    assert (audio.address, audio.codecs) == ("2001:db8::1", known)
+    codecs = ["PCMA", "PCMU", "G722", "TELEPHONE-EVENT"]
+    assert (audio.address, audio.codecs) == ("2001:db8::1", codecs)
 
 
 @pytest.mark.parametrize("line", [b"image 4 udptl t38", b"audio 0 RTP/AVP 0", b"audio 4 RTP/AVP"])
 def test_offer_without_usable_audio_gets_no_answer(line):
-    assert build_placeholder_sdp(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", LOCAL_ADDRESS, 1, True) == b""
+    assert (
+        build_placeholder_sdp(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", LOCAL_ADDRESS, 1, True) == b""
+    )
 
 
 def test_disabled_stream_stays_disabled():

@@ -86,15 +86,15 @@ def test_stun_binding(host):
     request = b"\x00\x01\x01\x04\x21\x12\xa4\x42" + bytes(range(12))
     request += b"\x80\x22\x01\x00" + b"x" * 256  # SOFTWARE
     assert classify_datagram(request) == DATAGRAM_KIND_STUN
-    answer = stun_binding_response(request, source)
-    assert answer[:2] == b"\x01\x01"
-    assert answer[4:20] == request[4:20]
-    assert int.from_bytes(answer[2:4]) == len(answer) - 20
-    assert answer[25] == (2 if source.is_v6 else 1)
+    response = stun_binding_response(request, source)
+    assert response[:2] == b"\x01\x01"
+    assert response[4:20] == request[4:20]
+    assert int.from_bytes(response[2:4]) == len(response) - 20
+    assert response[25] == (2 if source.is_v6 else 1)
     key = request[4:20]
-    raw = bytes(a ^ b for a, b in zip(answer[28:], key, strict=False))
+    raw = bytes(a ^ b for a, b in zip(response[28:], key, strict=False))
     assert raw == (source.sockaddr[8:24] if source.is_v6 else source.sockaddr[4:8])
-    assert int.from_bytes(answer[26:28]) ^ 0x2112 == 40000
+    assert int.from_bytes(response[26:28]) ^ 0x2112 == 40000
 
 
 def test_stun_has_two_zero_bits_and_a_length_in_words():
@@ -114,7 +114,7 @@ def test_other_stun_messages_get_no_response(data):
 
 
 @pytest.mark.parametrize(
-    ("start", "alone"),
+    ("start", "is_stateless"),
     [
         (b"REGISTER sip:a SIP/2.0\r\n", True),
         (b"OPTIONS sip:a SIP/2.0\r\nTo: <sip:b@a>\r\n", True),
@@ -130,8 +130,8 @@ def test_other_stun_messages_get_no_response(data):
         (b"", False),
     ],
 )
-def test_stateless_requests_are_recognized(start, alone):
-    assert is_stateless_request(start) is alone
+def test_stateless_requests_are_recognized(start, is_stateless):
+    assert is_stateless_request(start) is is_stateless
 
 
 # Allowed bytes at every position; long loops process sixteen bytes at a time.
@@ -246,13 +246,13 @@ SLOTS["to_offsets"] = SLOTS["from_offsets"]
 def general() -> dict[str, ModuleType]:
     """Load the parser sources with the fast paths disabled."""
     modules = load_pure("proxy.sip", ["values", "message"])
-    modules["values"]._scan_via_fast = lambda *given: -1
-    modules["values"]._scan_name_addr_fast = lambda *given: False
+    modules["values"]._scan_via_fast = lambda *arguments: -1
+    modules["values"]._scan_name_addr_fast = lambda *arguments: False
     return modules
 
 
 @pytest.fixture(scope="module")
-def short() -> dict[str, ModuleType]:
+def fast() -> dict[str, ModuleType]:
     return load_pure("proxy.sip", ["values", "message"])
 
 
@@ -263,7 +263,7 @@ def texts() -> list[bytes]:
     def one(choices: tuple[str, ...]) -> str:
         return chance.choice(choices[:1] * len(choices) + choices)
 
-    made = []
+    messages = []
     for _ in range(3_000):
         vias = [
             one(("SIP/2.0/UDP ", "SIP/2.0/TCP ", "SIP / 2.0/UDP ", "SIP/2.0/TLS  ", "SIP/2.0/X "))
@@ -274,8 +274,8 @@ def texts() -> list[bytes]:
         ]
         parties = [one(NAMES) + one(URIS) + one(TAGS) for _ in range(2)]
         via = one((", ", ",", " , ")).join(vias)
-        made.append(wire(MESSAGE.format(via=via, sender=parties[0], to=parties[1])))
-    return made
+        messages.append(wire(MESSAGE.format(via=via, sender=parties[0], to=parties[1])))
+    return messages
 
 
 def parsed(parse: Callable[[bytes], Any], data: bytes) -> Any:
@@ -292,36 +292,36 @@ def read(module: ModuleType, data: bytes) -> object:
     if isinstance(message, tuple):
         return message
     assert message.sent_by_and_branch() == message.sent_by() + b";branch=" + message.branch
-    found = []
+    offsets = []
     for name, slots in SLOTS.items():
         at = getattr(message, name)
         for slot in slots:
             if isinstance(slot, int):
-                found.append(at[slot])
+                offsets.append(at[slot])
             else:
-                found.append([at[each] for each in slot] if at[slot[0]] >= 0 else None)
-    return found
+                offsets.append([at[each] for each in slot] if at[slot[0]] >= 0 else None)
+    return offsets
 
 
-def test_fast_path_matches_the_general_scanners(general, short):
+def test_fast_path_matches_the_general_scanners(general, fast):
     accepted = 0
     for data in texts():
         expected = read(general["message"], data)
-        assert read(short["message"], data) == expected, data
+        assert read(fast["message"], data) == expected, data
         accepted += isinstance(expected, list)
     assert accepted > 500
 
 
 def test_compiled_parser_matches_the_general_scanners(general):
     for data in texts():
-        found, expected = parsed(parse, data), parsed(general["message"].parse, data)
+        result, expected = parsed(parse, data), parsed(general["message"].parse, data)
         if isinstance(expected, tuple):
-            assert found == expected, data
+            assert result == expected, data
             continue
         for name in ("branch", "from_tag", "to_tag", "from_uri", "to_uri", "via_span"):
-            assert getattr(found, name) == getattr(expected, name), data
-        assert found.sent_by() == expected.sent_by()
-        assert found.sent_by_port() == expected.sent_by_port()
-        assert found.wants_rport() == expected.wants_rport()
-        assert found.via.received == expected.via.received
-        assert found.from_addr.raw == expected.from_addr.raw
+            assert getattr(result, name) == getattr(expected, name), data
+        assert result.sent_by() == expected.sent_by()
+        assert result.sent_by_port() == expected.sent_by_port()
+        assert result.wants_rport() == expected.wants_rport()
+        assert result.via.received == expected.via.received
+        assert result.from_addr.raw == expected.from_addr.raw

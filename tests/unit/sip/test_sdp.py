@@ -46,13 +46,13 @@ def message(kind: bytes, body: bytes, length: bytes = b"Content-Length"):
 )
 @pytest.mark.parametrize("length", [b"Content-Length", b"l"])
 def test_sdp_is_replaced_in_place(kind, frame, length):
-    found = message(kind, frame % SDP, length)
-    assert extract_sdp(found) == SDP
-    other = with_sdp(parse(found.data + b"beyond its length"), b"v=0\r\n")
+    original = message(kind, frame % SDP, length)
+    assert extract_sdp(original) == SDP
+    other = with_sdp(parse(original.data + b"beyond its length"), b"v=0\r\n")
     assert extract_sdp(other) == b"v=0\r\n"
     assert other.data[other.body_start : other.body_end] == frame % b"v=0\r\n"
     assert other.content_length == len(frame % b"v=0\r\n")
-    assert with_sdp(other, SDP).data == found.data
+    assert with_sdp(other, SDP).data == original.data
 
 
 @pytest.mark.parametrize(
@@ -73,12 +73,12 @@ def test_body_without_sdp_gives_nothing(kind, body):
 
 
 def test_sdp_codecs_addresses_and_directions_are_parsed():
-    found = parse_message_sdp(message(b"application/sdp", SDP))
-    assert found.codecs == ["PCMA", "OPUS", "TELEPHONE-EVENT", "H264"]
-    assert found.addresses == ["10.0.0.1", "10.0.0.2"]
-    assert found.has_video
-    assert found.is_hold
-    assert [stream.direction for stream in found.streams] == ["sendonly", "inactive"]
+    parsed = parse_message_sdp(message(b"application/sdp", SDP))
+    assert parsed.codecs == ["PCMA", "OPUS", "TELEPHONE-EVENT", "H264"]
+    assert parsed.addresses == ["10.0.0.1", "10.0.0.2"]
+    assert parsed.has_video
+    assert parsed.is_hold
+    assert [stream.direction for stream in parsed.streams] == ["sendonly", "inactive"]
 
 
 def test_each_stream_has_codecs_of_its_own():
@@ -92,7 +92,7 @@ def test_each_stream_has_codecs_of_its_own():
 
 
 @pytest.mark.parametrize(
-    ("text", "held"),
+    ("text", "is_held"),
     [
         (b"m=audio 4 RTP/AVP 0\r\na=sendonly\r\nm=video 6 RTP/AVP 96\r\n", True),
         (b"m=audio 4 RTP/AVP 0\r\nm=video 6 RTP/AVP 96\r\na=inactive\r\n", False),
@@ -106,12 +106,12 @@ def test_each_stream_has_codecs_of_its_own():
         (b"", False),
     ],
 )
-def test_hold_is_detected(text, held):
-    assert parse_message_sdp(message(b"application/sdp", text)).is_hold == held
+def test_hold_is_detected(text, is_held):
+    assert parse_message_sdp(message(b"application/sdp", text)).is_hold == is_held
 
 
 @pytest.mark.parametrize(("port", "has"), [(0, False), (4, True)])
 def test_rejected_video_stream_does_not_count_as_video(port, has):
     text = b"m=video %d RTP/AVP 96\r\nm=audio 4 RTP/AVP 0\r\nc=IN IP6 ::\r\n" % port
-    found = parse_message_sdp(message(b"application/sdp", text))
-    assert (found.has_video, len(found.addresses), found.is_hold) == (has, 1 + has, True)
+    parsed = parse_message_sdp(message(b"application/sdp", text))
+    assert (parsed.has_video, len(parsed.addresses), parsed.is_hold) == (has, 1 + has, True)

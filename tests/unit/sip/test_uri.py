@@ -38,10 +38,10 @@ def test_minimal_uri():
 
 
 def test_uri_length_is_limited():
-    most = b"sip:".ljust(MAX_SIP_URI_BYTES, b"h")
-    assert parse_uri(most).raw == most
+    longest = b"sip:".ljust(MAX_SIP_URI_BYTES, b"h")
+    assert parse_uri(longest).raw == longest
     with pytest.raises(BadMessage) as caught:
-        parse_uri(most + b"h")
+        parse_uri(longest + b"h")
     assert caught.value.status == 414
 
 
@@ -153,17 +153,17 @@ def test_former_aor_key_matches_the_first_release():
 
 @pytest.mark.parametrize("user", [b"a", b"%61"])
 def test_aor_length_is_limited(user):
-    most = user + b"a" * (MAX_AOR_BYTES - len(b"a@h"))
-    assert len(aor_key(parse_uri(b"sip:" + most + b"@h"))) == MAX_AOR_BYTES
+    longest = user + b"a" * (MAX_AOR_BYTES - len(b"a@h"))
+    assert len(aor_key(parse_uri(b"sip:" + longest + b"@h"))) == MAX_AOR_BYTES
     with pytest.raises(BadMessage, match="too long"):
-        aor_key(parse_uri(b"sip:" + most + b"a@h"))
+        aor_key(parse_uri(b"sip:" + longest + b"a@h"))
 
 
 def test_escape_round_trip():
-    everything = bytes(range(256))
-    assert as_bytes(as_text(everything)) == everything
+    all_bytes = bytes(range(256))
+    assert as_bytes(as_text(all_bytes)) == all_bytes
     assert escape_user(b"*21#") == b"*21%23"
-    escaped = escape_user(everything)
+    escaped = escape_user(all_bytes)
     assert parse_uri(b"sip:" + escaped + b"@h").user == escaped
     assert unescape_user(escape_user(b"a b")) == b"a%20b"
     assert unescape_user(b"plain") == b"plain"

@@ -20,7 +20,9 @@ from workers.storage.database_errors import (
     database_error_text,
 )
 
-SLOW_QUERY = "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT count(*) FROM x"
+SLOW_QUERY = (
+    "WITH RECURSIVE x(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM x) SELECT count(*) FROM x"
+)
 
 
 @pytest.mark.parametrize(
@@ -69,10 +71,12 @@ def test_mysql_error_codes_are_classified(code, fault):
 )
 def test_trigger_errors_are_classified_by_sqlstate(code, state, fault):
     error, driver = Exception(code, "words"), SimpleNamespace(sqlstate=lambda: state)
-    held = SimpleNamespace(invalidated=False, connection=SimpleNamespace(driver_connection=driver))
+    connection_stub = SimpleNamespace(
+        invalidated=False, connection=SimpleNamespace(driver_connection=driver)
+    )
     tell = make_engine(make_url("mysql://h/x")).dialect.dispatch.handle_error
     # only the last one provides an SQLSTATE
-    for connection in (None, SimpleNamespace(invalidated=True), held):
+    for connection in (None, SimpleNamespace(invalidated=True), connection_stub):
         tell(SimpleNamespace(connection=connection, original_exception=error))
     assert classify_database_error(DBAPIError("", {}, error)) is fault
 
@@ -120,8 +124,8 @@ def test_postgresql_sqlstates_are_classified(fault, states):
 
 
 def test_psycopg_errors_are_classified():
-    away = (psycopg.OperationalError("closed"), psycopg.errors.ConnectionTimeout("expired"))
-    assert {classify_database_error(DBAPIError("", {}, each)) for each in away} == {
+    unavailable = (psycopg.OperationalError("closed"), psycopg.errors.ConnectionTimeout("expired"))
+    assert {classify_database_error(DBAPIError("", {}, each)) for each in unavailable} == {
         DatabaseErrorKind.UNAVAILABLE
     }
     assert (

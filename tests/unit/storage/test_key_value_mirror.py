@@ -63,14 +63,14 @@ def make_network(server: Server, tmp_path: Path) -> Iterator[MakeNetwork]:
 
 
 def users_in(server: Server) -> set[str]:
-    found = set()
+    users = set()
     for key, document in server.primary.documents.items():
         record = decode_location_document(document)
         assert record is not None
         assert read_document_version(document) == compute_document_version(record)
         if any(not binding.flags & TOMBSTONE_FLAG for binding in decode(record)):
-            found.add(key.partition(b"@")[0].decode())
-    return found
+            users.add(key.partition(b"@")[0].decode())
+    return users
 
 
 def inject_fault(network: Network, server: Server) -> None:
@@ -287,25 +287,25 @@ def test_slow_queries_are_counted(server, monkeypatch):
     assert store.counters.get(CDB_SLOW_QUERIES) == 1
 
 
-@pytest.mark.parametrize(("took_s", "asked"), [(0.0, 2), (CONNECT_TIMEOUT_S, 1)])
+@pytest.mark.parametrize(("took_s", "attempts"), [(0.0, 2), (CONNECT_TIMEOUT_S, 1)])
 def test_query_is_retried_after_a_closed_connection_but_not_a_timeout(
-    server, monkeypatch, took_s, asked
+    server, monkeypatch, took_s, attempts
 ):
-    store, tried, began = MemoryStore(server), [], time.monotonic()
+    store, tried, started_at = MemoryStore(server), [], time.monotonic()
 
     def work() -> str:
         tried.append(store._is_connected)
         if len(tried) == 1:
-            monkeypatch.setattr(time, "monotonic", lambda: began + 1 + took_s)
+            monkeypatch.setattr(time, "monotonic", lambda: started_at + 1 + took_s)
             raise ConnectionError("closed")
         return "found"
 
     store.run_operation(store.change_feed_end_position)
-    monkeypatch.setattr(time, "monotonic", lambda: began + 1)
+    monkeypatch.setattr(time, "monotonic", lambda: started_at + 1)
     store.disconnect = lambda: tried.append("closed")
     with suppress(DatabaseUnavailable):
         assert store.run_operation(work) == "found"
-    assert tried == [True, "closed", True][: asked + 1]
+    assert tried == [True, "closed", True][: attempts + 1]
 
 
 def test_write_that_keeps_conflicting_is_deferred_to_the_next_iteration(make_network):
@@ -333,11 +333,11 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
     network.register(one, "u0", True, "<sip:there@192.0.2.7>"), one.write()
     monkeypatch.setattr(key_value_mirror, "commit_location_record", come_between)
     other.mirror.poll_remote_changes()
-    found = {
+    contacts = {
         binding.contact
         for binding in decode(other.table.read_with_commit_stamp(b"u0@example.com")[0])
     }
-    assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
+    assert contacts == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
 
 def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
@@ -363,9 +363,11 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
 
 
 def test_document_version_order_depends_only_on_the_newest_contact():
-    known = b"%016x%016x" % (5, 5)
-    found = [has_newer_contact(b"%016x%016x" % each, known) for each in ((6, 0), (5, 9), (4, 9))]
-    assert found == [True, False, False]
+    known_version = b"%016x%016x" % (5, 5)
+    is_newer = [
+        has_newer_contact(b"%016x%016x" % each, known_version) for each in ((6, 0), (5, 9), (4, 9))
+    ]
+    assert is_newer == [True, False, False]
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -418,29 +420,29 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:here@192.0.2.7>")
     over = contact(b"over", 99, -9)
-    gone = [contact(b"%d" % age_s, age_s, -1, TOMBSTONE_FLAG) for age_s in (7_000, 7_400)]
-    put(server, over, *gone), put(server, over, key=b"bob@example.com")
+    tombstones = [contact(b"%d" % age_s, age_s, -1, TOMBSTONE_FLAG) for age_s in (7_000, 7_400)]
+    put(server, over, *tombstones), put(server, over, key=b"bob@example.com")
     if is_held:
         node.table.lock_stripe(node.table.hash_key(ALICE) & node.table.lock_stripe_mask)
     ends, replace = [], node.database.compare_and_set
-    node.database.compare_and_set = lambda some: (
-        ends.append(some[0].document.expires_at) or replace(some)
+    node.database.compare_and_set = lambda bindings: (
+        ends.append(bindings[0].document.expires_at) or replace(bindings)
     )
     node.mirror.flush()
     if is_held:
         node.table.arena.unlock(node.table.stripe_lock_offset(node.table.hash_key(ALICE)))
-    found = {
+    contacts = {
         binding.contact
         for binding in decode(decode_location_document(server.primary.documents[ALICE]))
     }
-    assert found == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
+    assert contacts == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
     stamp = node.table.read_with_commit_stamp(ALICE)[1]
     put(server, over, *decode(node.table.read_with_commit_stamp(ALICE)[0])), node.write()
     assert node.table.read_with_commit_stamp(ALICE)[1] == stamp, "nothing has changed"
-    began = time.time()
+    started_at = time.time()
     network.register(node, "alice", False, "*"), node.write()
-    assert ends[-1] >= began + 7_200
+    assert ends[-1] >= started_at + 7_200
 
 
 def test_corrupt_record_is_not_written_and_is_replaced_by_a_document(make_network, server):

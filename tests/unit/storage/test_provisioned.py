@@ -40,10 +40,10 @@ ALICE = record_id_for_key("subscriber", ["alice", "example.com"])
 
 
 def index_with(*states: tuple[int, ProvisionedRecordState]) -> ProvisionedRecordIndex:
-    made = ProvisionedRecordIndex(DEFAULT_REPLICATED_TABLES)
+    index = ProvisionedRecordIndex(DEFAULT_REPLICATED_TABLES)
     for number, state in states:
-        made.set_record_state("subscriber", number, state)
-    return made
+        index.set_record_state("subscriber", number, state)
+    return index
 
 
 def test_change_gets_a_higher_version_regardless_of_clocks():
@@ -75,7 +75,9 @@ def test_any_change_beats_initial_rows_and_among_those_the_lowest_node_wins():
 
 def test_nodes_with_the_same_rows_have_equal_digests():
     one = index_with((ALICE, ProvisionedRecordState(3, 7, 7)))
-    other = index_with((ALICE, ProvisionedRecordState(1, 5, 5)), (9, ProvisionedRecordState(2, 4, 4)))
+    other = index_with(
+        (ALICE, ProvisionedRecordState(1, 5, 5)), (9, ProvisionedRecordState(2, 4, 4))
+    )
     assert one.root_hash != other.root_hash
     assert [*other.differing_buckets(one.bucket_checksums, 0)] == sorted({ALICE >> 51, 9 >> 51})
     # this database stores it differently
@@ -92,8 +94,8 @@ def test_buckets_differ_by_record_key_and_content():
         (MAX_BIGINT, ProvisionedRecordState(1, 7, 7)),
     )
     other = index_with((1, ProvisionedRecordState(1, 5, 5)), (3, ProvisionedRecordState(1, 6, 6)))
-    found = [[*one.differing_buckets(other.bucket_checksums, first)] for first in (0, 1)]
-    assert found == [[0, SYNC_BUCKET_COUNT - 1], [SYNC_BUCKET_COUNT - 1]]
+    differences = [[*one.differing_buckets(other.bucket_checksums, first)] for first in (0, 1)]
+    assert differences == [[0, SYNC_BUCKET_COUNT - 1], [SYNC_BUCKET_COUNT - 1]]
 
 
 def test_database_normalization_is_not_a_change():
@@ -142,7 +144,9 @@ def test_every_character_of_every_column_affects_the_checksum():
 def test_loss_of_over_half_a_table_is_flagged_as_sudden():
     assert is_mass_deletion(deleted_count=100_000, remaining_count=0)
     assert not is_mass_deletion(deleted_count=100, remaining_count=100_000)
-    assert [is_mass_deletion(deleted_count=gone, remaining_count=0) for gone in (20, 21)] == [
+    assert [
+        is_mass_deletion(deleted_count=lost_count, remaining_count=0) for lost_count in (20, 21)
+    ] == [
         False,
         True,
     ]
@@ -170,14 +174,14 @@ def test_messages_round_trip():
     mark = table_names_hash(DEFAULT_REPLICATED_TABLES)
     rows = [[name, None, *range(10)] for name in ("alice", "bob", "carol")]
     record = ProvisionedRecord("t", ["Alice ", "example.com", "", "5060", "udp"], 3, 7, rows)
-    answer = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], SYNC_BUCKET_COUNT - 1)
+    response = RowSyncResponse({"t": [*"abcdefghijkl"]}, [record], SYNC_BUCKET_COUNT - 1)
     assert decode(encode_root_hash_announcement(mark, 5)) == (ROOT_HASH_ANNOUNCEMENT, mark, 5)
     assert decode(encode_sync_request(mark, SYNC_BUCKET_COUNT - 1, sums)) == (
         ROW_SYNC_REQUEST,
         mark,
         (SYNC_BUCKET_COUNT - 1, sums),
     )
-    assert decode(encode_sync_response(mark, answer)) == (ROW_SYNC_RESPONSE, mark, answer)
+    assert decode(encode_sync_response(mark, response)) == (ROW_SYNC_RESPONSE, mark, response)
     assert (
         table_names_hash(reversed(DEFAULT_REPLICATED_TABLES))
         == mark

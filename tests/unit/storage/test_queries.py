@@ -26,7 +26,7 @@ CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 T
 
 
 @pytest.mark.parametrize(
-    ("said", "encode", "decode"),
+    ("message", "encode", "decode"),
     [
         (
             StorageQuery(10, 65_535, 2**32 - 1, [None, b"", bytes(70_000), b"bob"]),
@@ -40,18 +40,18 @@ CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 T
         ),
     ],
 )
-def test_message_round_trips_and_truncation_is_rejected(said, encode, decode):
-    assert decode(encode(said)) == said
+def test_message_round_trips_and_truncation_is_rejected(message, encode, decode):
+    assert decode(encode(message)) == message
     for end in (3, -1, -4):
         with pytest.raises(ValueError, match="truncated"):
-            decode(encode(said)[:end])
+            decode(encode(message)[:end])
 
 
 def test_kind_and_status_numbers_match_the_released_version():
-    said = " ".join(
+    numbers = " ".join(
         f"{each.name}={each.value}" for kind in (QueryKind, QueryStatus) for each in kind
     )
-    assert set(said.split()) >= set(RELEASED.split())
+    assert set(numbers.split()) >= set(RELEASED.split())
 
 
 def test_any_column_value_converts_to_a_field():

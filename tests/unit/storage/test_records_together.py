@@ -22,11 +22,11 @@ def server() -> Server:
 
 @pytest.fixture
 def node(server, tmp_path) -> Node:
-    made = Node(
+    instance = Node(
         1, lambda child: (it := MemoryStore(server), LocationKeyValueMirror(child, it)), tmp_path
     )
-    assert made.write()
-    return made
+    assert instance.write()
+    return instance
 
 
 def store_contacts(node: Node, key: bytes, *ages_s: int) -> None:
@@ -46,7 +46,12 @@ def counts(server: Server) -> list[int]:
 def test_batch_is_written_although_one_record_lost_a_race(node, server):
     put(server, contact(b"a", 9, 900)), put(server, contact(b"a", 9, 900), key=BOB), node.write()
     put(server, contact(b"a", 9, 900), key=CAROL)
-    store_contacts(node, ALICE, 50), store_contacts(node, BOB, 50), store_contacts(node, CAROL, 50), node.mirror.flush()
+    (
+        store_contacts(node, ALICE, 50),
+        store_contacts(node, BOB, 50),
+        store_contacts(node, CAROL, 50),
+        node.mirror.flush(),
+    )
     assert counts(server) == [2, 2, 2]
 
 

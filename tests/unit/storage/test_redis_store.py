@@ -28,12 +28,13 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
         "",
         redis_server.run_admin_command("INFO")["run_id"],
     )
-    known = {
-        b"u%d" % n: document(n, FAR_EXPIRY * (n == 1)) for n in range(ENTRIES_PER_REDIS_REQUEST + 200)
+    documents = {
+        b"u%d" % n: document(n, FAR_EXPIRY * (n == 1))
+        for n in range(ENTRIES_PER_REDIS_REQUEST + 200)
     }
     assert (
         store.compare_and_set(
-            [ConditionalDocumentWrite(aor, b"", each) for aor, each in known.items()]
+            [ConditionalDocumentWrite(aor, b"", each) for aor, each in documents.items()]
         )
         == {}
     )
@@ -44,13 +45,13 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
 
     first, cursor = store.scan_aors("")
     rest, cursor = store.scan_aors(cursor)
-    assert ({*first, *rest}, cursor) == ({*known, b"odd"}, "")
-    news = store.read_change_feed("0-0")
-    more = store.read_change_feed(news.next_position)
-    assert [*news.versions_by_aor.items(), *more.versions_by_aor.items()] == [
-        (aor, each.version) for aor, each in known.items()
+    assert ({*first, *rest}, cursor) == ({*documents, b"odd"}, "")
+    changes = store.read_change_feed("0-0")
+    more = store.read_change_feed(changes.next_position)
+    assert [*changes.versions_by_aor.items(), *more.versions_by_aor.items()] == [
+        (aor, each.version) for aor, each in documents.items()
     ]
-    assert (news.is_complete, more.is_complete, more.next_position) == (
+    assert (changes.is_complete, more.is_complete, more.next_position) == (
         True,
         True,
         store.change_feed_end_position(),
@@ -76,8 +77,8 @@ def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_s
     store.close()
     wait_for(lambda: redis_server.run_admin_command("INFO")["connected_clients"] == 1)
     redis_server.run_admin_command("REPLICAOF", "127.0.0.1", redis_server.port)
-    words = f"it is a read-only replica of 127.0.0.1:{redis_server.port}"
-    assert store.probe() == words
-    with pytest.raises(SipherdError) as refusal:
+    message = f"it is a read-only replica of 127.0.0.1:{redis_server.port}"
+    assert store.probe() == message
+    with pytest.raises(SipherdError) as rejected:
         setup.check_database(url)
-    assert str(refusal.value) == f"redis://:***@127.0.0.1:{redis_server.port}/0: {words}."
+    assert str(rejected.value) == f"redis://:***@127.0.0.1:{redis_server.port}/0: {message}."

@@ -66,9 +66,9 @@ class Fresh:
 
     @staticmethod
     def binding(contact: bytes = b"sip:a@b", version: int = 5) -> Binding:
-        made = Binding(contact, b"call", 3)
-        made.version, made.modified, made.expires, made.q = version, 100, 2_000, 500
-        return made
+        result = Binding(contact, b"call", 3)
+        result.version, result.modified, result.expires, result.q = version, 100, 2_000, 500
+        return result
 
 
 def as_time(seconds: int) -> str:
@@ -158,13 +158,15 @@ def test_row_without_a_domain():
     assert reader().read_binding({**row, "callid": ""})[1].call_id == b"Default-Call-ID"
 
 
-@pytest.mark.parametrize(("flags", "kept"), [(0x3FFF, 0x7FFE), (0x4000, 0), (2**31 - 1, 0x7FFE)])
-def test_row_flags_never_mark_a_contact_as_removed(flags, kept):
-    former = location_row(AOR, Fresh.binding(), 7, as_time) | {"flags": flags}
-    assert reader().read_binding(former)[1].flags == kept
+@pytest.mark.parametrize(
+    ("flags", "stored_flags"), [(0x3FFF, 0x7FFE), (0x4000, 0), (2**31 - 1, 0x7FFE)]
+)
+def test_row_flags_never_mark_a_contact_as_removed(flags, stored_flags):
+    old_row = location_row(AOR, Fresh.binding(), 7, as_time) | {"flags": flags}
+    assert reader().read_binding(old_row)[1].flags == stored_flags
     binding = Fresh.binding()
     binding.flags = 2 * flags & 0xFFFF
-    assert reader().read_binding(location_row(AOR, binding, 7, as_time))[1].flags == kept
+    assert reader().read_binding(location_row(AOR, binding, 7, as_time))[1].flags == stored_flags
 
 
 def test_row_domain_ignores_case_and_a_trailing_dot():
@@ -221,10 +223,10 @@ def test_reader_tolerates_any_kv_store_content(texts):
 )
 def test_any_column_content_is_converted_to_a_value(column, values):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
-    found = [
+    converted = [
         getattr(reader().read_binding({**row, column: value})[1], column) for value, _ in values
     ]
-    assert found == [meant for _, meant in values]
+    assert converted == [expected for _, expected in values]
 
 
 @pytest.mark.parametrize("user", ["", "alice@"])
@@ -246,10 +248,10 @@ def test_opensips_row_for_a_contact_behind_nat(user):
 
 
 def test_a_tombstone_removes_what_is_older():
-    (everything,) = wildcard_contact_bindings()
+    (wildcard,) = wildcard_contact_bindings()
     for binding in (
         make_binding_tombstone(Fresh.binding(), 1, 1),
-        make_binding_tombstone(everything, 1, 1),
+        make_binding_tombstone(wildcard, 1, 1),
     ):
         binding.version = 5
         removed = [
@@ -321,12 +323,12 @@ def test_changes_made_by_opensips_take_precedence():
         reader().read_binding(row | summer_time)[1].modified
         == (7 << 40) // VERSION_CLOCK_TICKS_PER_SECOND
     )
-    anew = dict(sorted(json.loads(row["kv_store"]).items()))
-    theirs = json.dumps(anew, separators=(",", ":"), ensure_ascii=False)
-    row |= {"kv_store": theirs, "q": 0.9, "last_modified": "900"}
-    found = reader().read_binding(row)[1]
-    assert (found.version, found.q, found.modified, found.received) == (0, 900, 900, b"")
-    assert found.user_agent == b"Desk\0"
+    reordered = dict(sorted(json.loads(row["kv_store"]).items()))
+    kv_store = json.dumps(reordered, separators=(",", ":"), ensure_ascii=False)
+    row |= {"kv_store": kv_store, "q": 0.9, "last_modified": "900"}
+    loaded = reader().read_binding(row)[1]
+    assert (loaded.version, loaded.q, loaded.modified, loaded.received) == (0, 900, 900, b"")
+    assert loaded.user_agent == b"Desk\0"
     long = Fresh.binding(b"sip:" + b"a" * 20_000)
     row = location_row(AOR, long, 7, as_time)
     assert reader().read_binding(row)[1].contact == long.contact
@@ -334,44 +336,49 @@ def test_changes_made_by_opensips_take_precedence():
 
 
 def test_opensips_only_columns_are_preserved():
-    kept = OpensipsDataCache()
+    cache = OpensipsDataCache()
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     assert (row["q"], row["flags"], row["cflags"]) == (0.5, 0, None)
-    theirs = {"attr": "floor=2", "cflags": "NAT PUSH", "flags": 4, "kv_store": '{"color":7}'}
-    kept.store_row(AOR, row | theirs)
+    opensips_values = {
+        "attr": "floor=2",
+        "cflags": "NAT PUSH",
+        "flags": 4,
+        "kv_store": '{"color":7}',
+    }
+    cache.store_row(AOR, row | opensips_values)
     binding = Fresh.binding()
     binding.flags = FLAG_BEHIND_NAT
     again = location_row(AOR, binding, 7, as_time)
-    kept.restore_rows(AOR, [again])
+    cache.restore_rows(AOR, [again])
     assert {name: again[name] for name in ("attr", "cflags", "flags")} == {
-        name: theirs[name] for name in ("attr", "cflags", "flags")
+        name: opensips_values[name] for name in ("attr", "cflags", "flags")
     }
     assert json.loads(again["kv_store"])["color"] == 7
     assert reader().read_binding(again)[1].flags == FLAG_BEHIND_NAT
-    assert extract_opensips_data(again) == extract_opensips_data(row | theirs)
+    assert extract_opensips_data(again) == extract_opensips_data(row | opensips_values)
     assert extract_opensips_data(row | {"flags": 4}).flags == 0, (
         "sipherd 0.1.0 used these flags itself"
     )
-    for forget in (lambda: kept.discard_aor(AOR), lambda: kept.store_row(AOR, row)):
-        kept.store_row(AOR, row | theirs)
+    for forget in (lambda: cache.discard_aor(AOR), lambda: cache.store_row(AOR, row)):
+        cache.store_row(AOR, row | opensips_values)
         forget()
         another = location_row(AOR, binding, 7, as_time)
-        kept.restore_rows(AOR, [another])
+        cache.restore_rows(AOR, [another])
         assert another["attr"] is None
 
 
 def test_each_contact_keeps_its_own_columns():
-    kept = OpensipsDataCache()
+    cache = OpensipsDataCache()
     rows = [location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)]
     for row in rows:
-        kept.store_row(AOR, row | {"attr": row["contact"]})
-    kept.store_row(AOR, rows[2] | {"attr": ""})
-    kept.restore_rows(AOR, rows)
+        cache.store_row(AOR, row | {"attr": row["contact"]})
+    cache.store_row(AOR, rows[2] | {"attr": ""})
+    cache.restore_rows(AOR, rows)
     assert [row["attr"] for row in rows] == ["sip:0", "sip:1", None]
 
 
 @pytest.mark.parametrize(
-    ("theirs", "flags", "end"),
+    ("opensips_values", "flags", "end"),
     [
         ({"attr": "a"}, 0, '"_on":"0"}'),
         ({"attr": "a"}, 6, '"_fl":"6"}'),
@@ -379,26 +386,26 @@ def test_each_contact_keeps_its_own_columns():
         ({"flags": 4, "kv_store": '{"ü":1,"b":2}'}, 6, '"_fl":"6","\\u00fc":1,"b":2}'),
     ],
 )
-def test_only_values_set_by_opensips_are_restored_to_a_row(theirs, flags, end):
-    kept, binding = OpensipsDataCache(), Fresh.binding()
+def test_only_values_set_by_opensips_are_restored_to_a_row(opensips_values, flags, end):
+    cache, binding = OpensipsDataCache(), Fresh.binding()
     binding.flags = flags
     row = location_row(AOR, binding, 7, as_time)
-    kept.store_row(AOR, row | {"kv_store": None} | theirs)
+    cache.store_row(AOR, row | {"kv_store": None} | opensips_values)
     binding.flags = 0
     # an earlier write with other flags
-    kept.restore_rows(AOR, [location_row(AOR, binding, 7, as_time)])
+    cache.restore_rows(AOR, [location_row(AOR, binding, 7, as_time)])
     again = dict(row)
-    kept.restore_rows(AOR, [again])
+    cache.restore_rows(AOR, [again])
     assert again["kv_store"].endswith(end)
-    assert again == row | theirs | {"kv_store": again["kv_store"]}
+    assert again == row | opensips_values | {"kv_store": again["kv_store"]}
     assert reader().read_binding(again)[1].flags == flags
 
 
 def test_foreign_kv_store_keys_are_distinguished_from_ours():
-    theirs = {"color": 7, "_mood": "calm", "xcontact": "b"}
+    opensips_values = {"color": 7, "_mood": "calm", "xcontact": "b"}
     row = location_row(AOR, Fresh.binding(), 7, as_time)
-    row["kv_store"] = json.dumps({"_on": "1", "_fl": "0", "_callid": "c", **theirs})
-    assert extract_opensips_data(row).kv_items == theirs
+    row["kv_store"] = json.dumps({"_on": "1", "_fl": "0", "_callid": "c", **opensips_values})
+    assert extract_opensips_data(row).kv_items == opensips_values
 
 
 @pytest.mark.parametrize(
@@ -444,10 +451,10 @@ def test_a_phone_without_q_has_none_in_its_row():
 
 
 def test_rows_that_are_about_to_change_are_locked():
-    asked = [
+    statements = [
         str(select_user_contacts(lock).compile(dialect=mysql.dialect())) for lock in (False, True)
     ]
-    assert ["FOR UPDATE" in each for each in asked] == [False, True]
+    assert ["FOR UPDATE" in each for each in statements] == [False, True]
 
 
 FIELDS = st.lists(st.none() | st.binary(max_size=50), max_size=5)
@@ -484,21 +491,25 @@ def table(tmp_path: Path) -> Iterator[LocationTable]:
 
 
 def binding() -> Binding:
-    made = Binding(b"sip:alice@192.0.2.1", b"call", 3)
-    made.version, made.modified, made.expires, made.origin = 5, 100, 2_000, NODE
-    made.received, made.path, made.socket = b"192.0.2.1:5060", b"<sip:p;lr>", b"192.0.2.9:5060"
-    made.instance, made.user_agent, made.tag = b"<urn:uuid:1>", b"Phone", b"vip"
-    return made
+    result = Binding(b"sip:alice@192.0.2.1", b"call", 3)
+    result.version, result.modified, result.expires, result.origin = 5, 100, 2_000, NODE
+    result.received, result.path, result.socket = (
+        b"192.0.2.1:5060",
+        b"<sip:p;lr>",
+        b"192.0.2.9:5060",
+    )
+    result.instance, result.user_agent, result.tag = b"<urn:uuid:1>", b"Phone", b"vip"
+    return result
 
 
-def static_digest(made: Binding) -> int:
-    return static_fields_digest(encode([made]))
+def static_digest(source: Binding) -> int:
+    return static_fields_digest(encode([source]))
 
 
 def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
     stamp = table.read_with_commit_stamp(key)[1]
-    made = list(bindings)
-    assert commit_bindings(table, key, stamp, made)
+    stored = list(bindings)
+    assert commit_bindings(table, key, stamp, stored)
 
 
 def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
@@ -542,34 +553,34 @@ def test_refresh_update_has_the_old_and_new_row_version(table):
 def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
     known = {}
     for number, (version, origin) in enumerate(((5, NODE), (6, 1), (6, NODE), (6, NODE)), -2):
-        made = binding()
-        made.version, made.origin, made.modified = version, origin, 200 + number
-        made.cseq = 70_000
-        store(table, made, key=b"%d@x" % number)
+        refreshed = binding()
+        refreshed.version, refreshed.origin, refreshed.modified = version, origin, 200 + number
+        refreshed.cseq = 70_000
+        store(table, refreshed, key=b"%d@x" % number)
         known[b"%d@x" % number] = KnownDatabaseRows(
-            (number + 2, 5), static_digest(made), newest_tombstone_version=3
+            (number + 2, 5), static_digest(refreshed), newest_tombstone_version=3
         )
-    found = plan_location_writes(known, table, known, NODE, str)
-    assert [row[3:5] for row in found.refresh_updates] == [(70_000, "200"), (70_000, "201")]
-    assert {each.newest_tombstone_version for each in found.known_rows_after_write.values()} == {3}
+    plan = plan_location_writes(known, table, known, NODE, str)
+    assert [row[3:5] for row in plan.refresh_updates] == [(70_000, "200"), (70_000, "201")]
+    assert {each.newest_tombstone_version for each in plan.known_rows_after_write.values()} == {3}
 
 
-@pytest.mark.parametrize("why", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
-def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
+@pytest.mark.parametrize("case", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
+def test_anything_but_a_plain_refresh_takes_the_slow_path(table, case):
     again = binding()
     again.version = 6
     known = {AOR: KnownDatabaseRows((99, 5), static_digest(binding()))}
-    if why == "unknown":
+    if case == "unknown":
         known = {}
-    elif why == "digest":
+    elif case == "digest":
         known = {AOR: KnownDatabaseRows((99, 5))}
-    elif why == "changed":
+    elif case == "changed":
         again.user_agent = b"Phone 2"
-    elif why == "elsewhere":
+    elif case == "elsewhere":
         again.origin = NODE + 1
         known = {AOR: KnownDatabaseRows((99, 5), static_digest(again))}
-    payload = encode([again, binding()] if why == "second" else [again])
-    if why == "removed":
+    payload = encode([again, binding()] if case == "second" else [again])
+    if case == "removed":
         assert plan_location_writes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
         return
     assert table.commit(AOR, 0, payload, 2_000, 1)
@@ -603,15 +614,27 @@ def test_only_changed_bindings_are_written():
     assert first is not None
     assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
     assert first.known_rows_after_write == KnownDatabaseRows((ONE, 5, TWO, 9))
-    assert changes_for(first.known_rows_after_write, live_binding(b"sip:1", 5), live_binding(b"sip:2", 9)) is None
-    second = changes_for(first.known_rows_after_write, live_binding(b"sip:1", 8), live_binding(b"sip:2", 9))
+    assert (
+        changes_for(
+            first.known_rows_after_write, live_binding(b"sip:1", 5), live_binding(b"sip:2", 9)
+        )
+        is None
+    )
+    second = changes_for(
+        first.known_rows_after_write, live_binding(b"sip:1", 8), live_binding(b"sip:2", 9)
+    )
     assert second is not None
     assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
         "written although another binding is newer"
     )
     assert second.rows_to_delete == {}
     assert (
-        changes_for(KnownDatabaseRows((TWO, 9, ONE, 5)), live_binding(b"sip:2", 9), live_binding(b"sip:1", 5)) is None
+        changes_for(
+            KnownDatabaseRows((TWO, 9, ONE, 5)),
+            live_binding(b"sip:2", 9),
+            live_binding(b"sip:1", 5),
+        )
+        is None
     )
 
 
@@ -626,9 +649,11 @@ def test_rows_for_opensips_without_use_domain(home, domain, name):
     assert row_changes is not None
     (row,) = row_changes.rows_to_write
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
-    gone = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, default_domain=home)
-    assert gone is not None
-    assert gone.rows_to_delete == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
+    removal = compute_row_changes(
+        AOR, None, [removed()], str, by_call_id=False, default_domain=home
+    )
+    assert removal is not None
+    assert removal.rows_to_delete == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
 
 
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
@@ -639,24 +664,44 @@ def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
     )
 
 
-KNOWN, KNOWN_TOMBSTONE = KnownDatabaseRows((ONE, 5, TWO, 9)), KnownDatabaseRows((), newest_tombstone_version=7)
+KNOWN, KNOWN_TOMBSTONE = (
+    KnownDatabaseRows((ONE, 5, TWO, 9)),
+    KnownDatabaseRows((), newest_tombstone_version=7),
+)
 TOMBSTONE, WILDCARD_TOMBSTONE = removed(b"sip:1", 7), removed(b"*", 20)
 LEGACY_ID = legacy_contact_id(AOR, b"sip:1")
 REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
 
 
 @pytest.mark.parametrize(
-    ("known", "bindings", "found"),
+    ("known", "bindings", "expected"),
     [
-        (KNOWN, [live_binding(b"sip:2", 9)], ([], {ONE: 5}, [], KnownDatabaseRows((TWO, 9)))),  # expired
+        (
+            KNOWN,
+            [live_binding(b"sip:2", 9)],
+            ([], {ONE: 5}, [], KnownDatabaseRows((TWO, 9))),
+        ),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
         (
             KNOWN,
             [WILDCARD_TOMBSTONE],
-            ([], {ONE: 20, TWO: 20}, [WILDCARD_TOMBSTONE], KnownDatabaseRows((), newest_tombstone_version=20)),
+            (
+                [],
+                {ONE: 20, TWO: 20},
+                [WILDCARD_TOMBSTONE],
+                KnownDatabaseRows((), newest_tombstone_version=20),
+            ),
         ),
-        (KnownDatabaseRows((ONE, 5)), [TOMBSTONE], ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE)),
-        (None, [TOMBSTONE], ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE)),  # other nodes may have written the row
+        (
+            KnownDatabaseRows((ONE, 5)),
+            [TOMBSTONE],
+            ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
+        ),
+        (
+            None,
+            [TOMBSTONE],
+            ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
+        ),  # other nodes may have written the row
         (KNOWN_TOMBSTONE, [TOMBSTONE], None),  # the removal is already recorded
         # a flow tombstone has no contact
         (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], KNOWN_TOMBSTONE)),
@@ -665,7 +710,11 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
             [removed(b"sip:2", 3), TOMBSTONE],
             ([], REMOVED_ROWS, [TOMBSTONE], KNOWN_TOMBSTONE),
         ),
-        (KnownDatabaseRows((TWO, 9), newest_tombstone_version=7), [TOMBSTONE], ([], {TWO: 9}, [], KNOWN_TOMBSTONE)),
+        (
+            KnownDatabaseRows((TWO, 9), newest_tombstone_version=7),
+            [TOMBSTONE],
+            ([], {TWO: 9}, [], KNOWN_TOMBSTONE),
+        ),
         # Another flow of the phone still uses this contact.
         (
             KnownDatabaseRows((ONE, 5)),
@@ -674,8 +723,8 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
         ),
     ],
 )
-def test_removed_binding_is_deleted_unless_refreshed_later(known, bindings, found):
-    assert changes_for(known, *bindings) == found
+def test_removed_binding_is_deleted_unless_refreshed_later(known, bindings, expected):
+    assert changes_for(known, *bindings) == expected
 
 
 def test_rows_with_foreign_ids_are_kept_until_they_change():
@@ -705,7 +754,9 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
         DIGEST_AFTER_UNCERTAIN_COMMIT,
         2,
     )
-    again = changes_for(make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), live_binding(b"sip:2", 9))
+    again = changes_for(
+        make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), live_binding(b"sip:2", 9)
+    )
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
     assert union_of_known_rows(None, None) == KnownDatabaseRows((), DIGEST_AFTER_UNCERTAIN_COMMIT)

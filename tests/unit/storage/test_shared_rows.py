@@ -89,10 +89,10 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
     network.settle()
     node = network.nodes[0]
     engine = node.database.engine
-    judge = "CREATE TRIGGER on_{0} BEFORE {0} ON location WHEN {1} LIKE '%bad%' BEGIN {2}; END"
+    trigger = "CREATE TRIGGER on_{0} BEFORE {0} ON location WHEN {1} LIKE '%bad%' BEGIN {2}; END"
     with engine.begin() as connection:
         for event, contact in (("INSERT", "NEW.contact"), ("DELETE", "OLD.contact")):
-            connection.execute(text(judge.format(event, contact, "SELECT RAISE(ABORT, 'no')")))
+            connection.execute(text(trigger.format(event, contact, "SELECT RAISE(ABORT, 'no')")))
 
     def contacts() -> list[str]:
         with engine.connect() as connection:
@@ -133,10 +133,10 @@ def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     for user in ("alice", "bob"):
         network.register(node, user, True, f"<sip:{user}@192.0.2.7>")
     network.settle()
-    judge = "CREATE TRIGGER judge BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
+    trigger = "CREATE TRIGGER judge BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
     with node.database.engine.begin() as connection:
         connection.execute(text(f"UPDATE location SET {change} WHERE username = 'alice'"))
-        connection.execute(text(judge))
+        connection.execute(text(trigger))
 
     def users() -> set[str]:
         with node.database.engine.connect() as connection:
@@ -158,8 +158,8 @@ def test_dialog_row_is_deleted_together_with_its_replacement():
     group = WriteBatch()
     group.rows_to_delete = [{"identity": 7, "known": "0"}]
     nobody: Any = None
-    (alone,) = group.split_by_row(DialogSqlMirror.replacement_rows_by_deleted_id(nobody, group))
-    assert alone.rows_to_delete == group.rows_to_delete
+    (single,) = group.split_by_row(DialogSqlMirror.replacement_rows_by_deleted_id(nobody, group))
+    assert single.rows_to_delete == group.rows_to_delete
     group.rows_to_upsert = [{"dlg_id": 8}]
     (both,) = group.split_by_row(DialogSqlMirror.replacement_rows_by_deleted_id(nobody, group))
     assert (both.rows_to_delete, both.rows_to_upsert) == (

@@ -60,13 +60,13 @@ def column(database: Connection, name: str) -> list[Any]:
 def test_schema_matches_the_golden_file(request):
     """Any difference here is also a difference from deployed databases; --rewrite accepts it."""
     recorded = Path(__file__).with_name("tables.sql")
-    made = ""
+    ddl = ""
     for table in schema.METADATA.sorted_tables:
         text = str(CreateTable(table).compile(dialect=mysql.dialect()))
-        made += f"{' '.join(text.split())}; -- {schema.TABLE_VERSIONS.get(table, 'ours')}\n"
+        ddl += f"{' '.join(text.split())}; -- {schema.TABLE_VERSIONS.get(table, 'ours')}\n"
     if request.config.getoption("--rewrite"):
-        recorded.write_text(made)
-    assert made == recorded.read_text()
+        recorded.write_text(ddl)
+    assert ddl == recorded.read_text()
 
 
 def test_sql_for_each_dialect_matches_the_golden_file(request):
@@ -74,31 +74,31 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
     recorded, lines = Path(__file__).with_name("statements.sql"), []
     for kind in (sqlite.dialect, PGDialect, mysql.dialect):
         dialect = kind(paramstyle="named")  # independent of the installed driver
-        made = [
+        built = [
             each(rows, dialect.name)
             for each in WRITES
             for rows in (LOCATION_VERSION_COLUMN, DIALOG_VERSION_COLUMN)
         ]
-        made += [
+        built += [
             each(dialect.name)
             for each in (statements.update_refreshed_contact, statements.upsert_tombstone)
         ]
-        made += [
+        built += [
             statements.upsert_provisioned_state(dialect.name),
             statements.select_user_contacts(lock=True),
         ]
         if dialect.name != "mysql":  # covered by tables.sql
-            made += [CreateTable(table) for table in (schema.location, schema.acc)]
-        texts = (" ".join(str(each.compile(dialect=dialect)).split()) for each in made)
+            built += [CreateTable(table) for table in (schema.location, schema.acc)]
+        texts = (" ".join(str(each.compile(dialect=dialect)).split()) for each in built)
         lines += [f"-- {dialect.name}", *(f"{text};" for text in texts)]
     if request.config.getoption("--rewrite"):
         recorded.write_text("\n".join(lines) + "\n")
     assert lines == recorded.read_text().splitlines()
 
 
-@pytest.mark.parametrize(("there", "gives_way"), ROWS.values(), ids=ROWS)
-def test_upsert_never_replaces_a_newer_row(database, there, gives_way):
-    put(database, kv_store=there)
+@pytest.mark.parametrize(("existing", "is_replaced"), ROWS.values(), ids=ROWS)
+def test_upsert_never_replaces_a_newer_row(database, existing, is_replaced):
+    put(database, kv_store=existing)
     row = {each.name: None for each in schema.location.columns}
     row |= {"contact_id": 1, "username": "alice", "contact": "sip:b", "expires": 99, "q": 1}
     row |= {"callid": "c", "cseq": 1, "flags": 0, "user_agent": "", "last_modified": "2026"}
@@ -106,29 +106,34 @@ def test_upsert_never_replaces_a_newer_row(database, there, gives_way):
         statements.upsert_unless_older(LOCATION_VERSION_COLUMN, DIALECT),
         {**row, "kv_store": marked(NEW)},
     )
-    assert column(database, "expires") == [99 if gives_way else 50]
+    assert column(database, "expires") == [99 if is_replaced else 50]
 
 
-@pytest.mark.parametrize(("there", "gives_way"), ROWS.values(), ids=ROWS)
-def test_delete_spares_a_row_newer_than_the_known_version(database, there, gives_way):
-    put(database, kv_store=there)
+@pytest.mark.parametrize(("existing", "is_replaced"), ROWS.values(), ids=ROWS)
+def test_delete_spares_a_row_newer_than_the_known_version(database, existing, is_replaced):
+    put(database, kv_store=existing)
     put(database, 2, kv_store=marked(1))
-    known = {"identity": 1, "known": f"{NEW:016x}"}
-    database.execute(statements.delete_unless_newer(LOCATION_VERSION_COLUMN, DIALECT), known)
-    assert column(database, "contact_id") == ([2] if gives_way else [1, 2])
+    params = {"identity": 1, "known": f"{NEW:016x}"}
+    database.execute(statements.delete_unless_newer(LOCATION_VERSION_COLUMN, DIALECT), params)
+    assert column(database, "contact_id") == ([2] if is_replaced else [1, 2])
 
 
 @pytest.mark.parametrize("known", [NEW - 1, NEW, NEW + 1])
 def test_refresh_updates_only_a_row_with_the_known_version(database, known):
     put(database, kv_store=marked(NEW) + " and more")
-    given = {"known": marked(known), "now": marked(9), "expires": 99, "cseq": 5, "modified": "m"}
+    params = {"known": marked(known), "now": marked(9), "expires": 99, "cseq": 5, "modified": "m"}
     changed = database.execute(
-        statements.update_refreshed_contact(DIALECT), {"identity": 1, **given}
+        statements.update_refreshed_contact(DIALECT), {"identity": 1, **params}
     )
     assert changed.rowcount == (known == NEW)
-    kept = marked(9 if known == NEW else NEW) + " and more"
-    found = [column(database, name)[0] for name in ("kv_store", "expires", "cseq", "last_modified")]
-    assert found == [kept, *((99, 5, "m") if known == NEW else (50, 13, "2026-01-01 00:00:00"))]
+    expected = marked(9 if known == NEW else NEW) + " and more"
+    values = [
+        column(database, name)[0] for name in ("kv_store", "expires", "cseq", "last_modified")
+    ]
+    assert values == [
+        expected,
+        *((99, 5, "m") if known == NEW else (50, 13, "2026-01-01 00:00:00")),
+    ]
 
 
 def test_rows_are_selected_by_page_user_and_id(database):
@@ -137,25 +142,25 @@ def test_rows_are_selected_by_page_user_and_id(database):
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = ON")  # SQL guarantees no order
     assert [*database.scalars(statements.select_page(schema.location, 2), {"after": 1})] == [2, 3]
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = OFF")
-    for some in (
+    for statement in (
         statements.select_contacts_of_users(["u4", "u2", "u1"]),
         statements.select_contacts_by_id([4, 2, 1]),
     ):
-        assert sorted(database.scalars(some)) == [1, 2, 4]
+        assert sorted(database.scalars(statement)) == [1, 2, 4]
 
 
 def test_permanent_rows_are_not_expired(database):
     for identity, expires in enumerate((0, 99, 100, 101)):
         put(database, identity, expires=expires)
-    (found,) = database.execute(statements.select_expired_contacts(), {"now": 100})
-    assert found.contact_id == 1
+    (expired,) = database.execute(statements.select_expired_contacts(), {"now": 100})
+    assert expired.contact_id == 1
     for identity in range(4):
         database.execute(statements.delete_expired_contact(), {"identity": identity, "now": 100})
     assert column(database, "contact_id") == [0, 2, 3]
 
 
 @pytest.mark.parametrize(
-    ("kv_store", "modified", "is_theirs"),
+    ("kv_store", "modified", "is_foreign"),
     [
         (None, "2026-01-01 00:00:00", True),
         (marked(1).replace("_", "x"), "2026-01-01 00:00:00", True),
@@ -163,17 +168,17 @@ def test_permanent_rows_are_not_expired(database):
         (None, schema.NEVER_MODIFIED_TIMESTAMP, False),  # inserted manually
     ],
 )
-def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_theirs):
+def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_foreign):
     put(database, kv_store=kv_store, last_modified=modified)
-    assert (database.scalar(statements.select_any_opensips_contact()) is not None) == is_theirs
+    assert (database.scalar(statements.select_any_opensips_contact()) is not None) == is_foreign
 
 
 def test_latest_removal_is_recorded(database):
     for version, noted_at in ((5, 100), (4, 200), (6, 300)):
-        note = {"id": 1, "aor": b"alice", "record": b"%d" % version, "version": version}
-        database.execute(statements.upsert_tombstone(DIALECT), {**note, "noted_at": noted_at})
-        found = [*database.execute(statements.select_tombstones(), {"since": 100})]
-        assert found == [(1, b"alice", b"%d" % max(version, 5), max(version, 5))]
+        row = {"id": 1, "aor": b"alice", "record": b"%d" % version, "version": version}
+        database.execute(statements.upsert_tombstone(DIALECT), {**row, "noted_at": noted_at})
+        tombstones = [*database.execute(statements.select_tombstones(), {"since": 100})]
+        assert tombstones == [(1, b"alice", b"%d" % max(version, 5), max(version, 5))]
     assert [*database.execute(statements.select_tombstones(), {"since": 301})] == []
     for before, left in ((300, 1), (301, 0)):
         database.execute(statements.delete_old_tombstones(), {"before": before})

@@ -37,11 +37,11 @@ def test_request_and_response_over_tcp() -> None:
             server.flows.is_open(source.flow),
             server.loop.connection_limiter.pending_handshake_count,
         ) == (True, 0)
-        answers = [RESPONSE % (n, n) for n in range(4)]
-        for answer in answers:
-            server.send(from_ring(source), answer)
+        responses = [RESPONSE % (n, n) for n in range(4)]
+        for response in responses:
+            server.send(from_ring(source), response)
         server.run_iterations()
-        assert phone.recv(4096) == b"\r\n" + b"".join(answers)
+        assert phone.recv(4096) == b"\r\n" + b"".join(responses)
         # addressed without a flow ID
         server.send(address_with_transport(source, TCP), REQUEST % (3, 3))
         server.send(address_with_transport(source, TCP, source.flow + (1 << 32)), REQUEST % (4, 4))
@@ -146,8 +146,8 @@ def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
 
 def test_connection_events_are_counted() -> None:
     def counted() -> dict[str, int]:
-        found = {counters.COUNTER_NAMES[column]: n for column, n in server.counters.values.items()}
-        return {name.removeprefix("sipherd:streams_"): n for name, n in found.items()}
+        counts = {counters.COUNTER_NAMES[column]: n for column, n in server.counters.values.items()}
+        return {name.removeprefix("sipherd:streams_"): n for name, n in counts.items()}
 
     with harness() as server:
         with server.connect() as phone, server.connect():
@@ -163,15 +163,15 @@ def test_connection_events_are_counted() -> None:
             server.loop.timers.fire_due(server.loop.now + 0.6)  # retransmitted once
         server.run_iterations()
         server.send(source, REQUEST % (3, 3))
-        with server.connect() as stranger:
-            stranger.sendall(b"\x16\x03\x01\x00\x05hello")
+        with server.connect() as other_client:
+            other_client.sendall(b"\x16\x03\x01\x00\x05hello")
             server.run_iterations()
         closed = {"open": 0, "opened": 3, "closed": 3, "pings": 2, "repeated": 1}
         assert counted() == {**closed, "undelivered": 1, "unreadable": 1}
 
 
 def test_outgoing_connection_is_reused() -> None:
-    began = int(time.time())
+    started_at = int(time.time())
     with harness(host="127.0.0.3") as server, socket.create_server(("127.0.0.1", 0)) as trunk:
         to = address_with_transport(parse_address(b"127.0.0.1", trunk.getsockname()[1]), TCP)
         server.send(to, REQUEST % (1, 1))
@@ -187,7 +187,7 @@ def test_outgoing_connection_is_reused() -> None:
             assert server.events == [], "it can sleep"
             (flow,) = server.flows.list_open_flows()
             assert flow[2:6] == (False, FIRST_STREAM_LISTENER_ID, TCP, True)
-            assert began <= flow.opened_at <= time.time()
+            assert started_at <= flow.opened_at <= time.time()
             server.loop.timers.fire_due(server.loop.now + 60)
             assert server.loop.connections, "who is called need not say anything"
         server.run_iterations()
@@ -195,8 +195,8 @@ def test_outgoing_connection_is_reused() -> None:
 
 
 def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        port = gone.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as closed_listener:
+        port = closed_listener.getsockname()[1]
     with harness() as server:
         server.send(
             address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (1, 1)
@@ -209,10 +209,10 @@ def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch)
         )
         server.run_iterations()
         assert len(server.workers.unsent) == 2
-        (told,) = server.log.warnings
-        assert told[0] == "connection failed"
-        assert told[1]["to"] == b"127.0.0.1:%d" % port
-        assert told[1]["reason"] == "connection attempt failed"
+        (warning,) = server.log.warnings
+        assert warning[0] == "connection failed"
+        assert warning[1]["to"] == b"127.0.0.1:%d" % port
+        assert warning[1]["reason"] == "connection attempt failed"
         now = time.monotonic() + 300  # and again if it persists
         monkeypatch.setattr(time, "monotonic", lambda: now)
         server.send(
@@ -242,11 +242,11 @@ def test_socket_setup_failure_is_logged_once_per_reason() -> None:
             server.send(first, REQUEST % (1, 1))
         server.run_iterations(1)
         assert server.workers.unsent == [REQUEST % (1, 1)] * 3
-        told = [(each["to"], each["reason"]) for _, each in server.log.warnings]
-        said = ("Network is unreachable", "Cannot assign requested address")
-        assert told == [(first.hostport, each) for each in said]
+        warnings = [(each["to"], each["reason"]) for _, each in server.log.warnings]
+        received = ("Network is unreachable", "Cannot assign requested address")
+        assert warnings == [(first.hostport, each) for each in received]
         for each in (*others[:900], first, *others[900:], first):
-            server.loop.log_connect_failure(each, said[1])
+            server.loop.log_connect_failure(each, received[1])
         assert len(server.log.warnings) == 2 + len(others) + 1
         server.send(address_with_transport(parse_address(b"::1", 1), TCP), REQUEST % (1, 1))
         server.run_iterations(1)
@@ -263,15 +263,15 @@ def test_outgoing_connect_times_out_after_four_seconds(handshakes, monkeypatch) 
         with socket.create_connection(deaf.getsockname()):  # fills the listen backlog
             server.send(to, REQUEST % (1, 1))
             server.run_iterations(1)
-            began, left = server.loop.now, []
-            monkeypatch.setattr(time, "monotonic", lambda: began + 1)
+            started_at, left = server.loop.now, []
+            monkeypatch.setattr(time, "monotonic", lambda: started_at + 1)
             server.run_iterations(1)
             for seconds in (3.5, 4.5):
-                server.loop.timers.fire_due(began + seconds)
+                server.loop.timers.fire_due(started_at + seconds)
                 left.append((len(server.loop.connections), len(server.workers.unsent)))
         assert left == [(1, 0), (0, 1)]
-        told = {"to": to.hostport, "reason": "handshake timeout"}
-        assert server.log.warnings == [("connection failed", told)]
+        fields = {"to": to.hostport, "reason": "handshake timeout"}
+        assert server.log.warnings == [("connection failed", fields)]
 
 
 def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
@@ -293,44 +293,46 @@ def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "answer"),
+    ("data", "response"),
     [
         (REQUEST.replace(b"Content-Length: 0\r\n", b"") % (1, 1), b"SIP/2.0 400 "),
         (REQUEST.replace(b"h: 0", b"h: 99999") % (1, 1), b"SIP/2.0 513 "),
         (b"\x16\x03\x01\x00\x05hello", b""),
     ],
 )
-def test_unframeable_data_gets_an_error_response_and_a_close(data: bytes, answer: bytes) -> None:
+def test_unframeable_data_gets_an_error_response_and_a_close(data: bytes, response: bytes) -> None:
     with harness() as server, server.connect() as phone:
         phone.sendall(data)
         server.run_iterations()
-        said = phone.recv(4096)
-        assert said.startswith(answer)
-        assert bool(said) == bool(answer) == (b";received=127.0.0.1" in said)
+        received = phone.recv(4096)
+        assert received.startswith(response)
+        assert bool(received) == bool(response) == (b";received=127.0.0.1" in received)
         assert server.workers.messages == []
         assert not server.loop.connections
 
 
-@pytest.mark.parametrize("bound", ["per_source", "connections"])
-def test_connection_limits_are_enforced(bound: str) -> None:
+@pytest.mark.parametrize("limit_name", ["per_source", "connections"])
+def test_connection_limits_are_enforced(limit_name: str) -> None:
     with (
-        harness(**{bound: 2}) as server,
+        harness(**{limit_name: 2}) as server,
         server.connect(),
         server.connect(),
         server.connect() as third,
     ):
         assert third.recv(10) == b""
         assert server.counters.values[counters.STREAMS_REFUSED] == 1
-        told = {"source": b"127.0.0.1:%d" % third.getsockname()[1], "open": 2}
-        assert server.log.warnings == [("connection limit reached", told)]
+        fields = {"source": b"127.0.0.1:%d" % third.getsockname()[1], "open": 2}
+        assert server.log.warnings == [("connection limit reached", fields)]
         assert len(server.loop.connections) == 2
 
 
 def test_stun_binding_request_gets_the_mapped_address() -> None:
     """STUN may appear between SIP messages; a STUN response is ignored (RFC 5626 §8)."""
-    asked = b"\0\1\0\0\x21\x12\xa4\x42" + b"of this call"
+    binding_request = b"\0\1\0\0\x21\x12\xa4\x42" + b"of this call"
     with harness() as server, server.connect() as phone:
-        phone.sendall(REQUEST % (1, 1) + asked + b"\1" + asked[1:] + REQUEST % (2, 2))
+        phone.sendall(
+            REQUEST % (1, 1) + binding_request + b"\1" + binding_request[1:] + REQUEST % (2, 2)
+        )
         server.run_iterations()
         port = phone.getsockname()[1]
         expected = b"\0\1" + (port ^ 0x2112).to_bytes(2, "big") + b"\x5e\x12\xa4\x43"
@@ -349,9 +351,9 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
             server.send(source, (RESPONSE % (1, 1)).replace(b": 0\r\n", b": 50000\r\n") + body)
             server.loop.run_iteration([])
         (connection,) = server.loop.connections.values()
-        said, has_ended, waiting = 0, False, len(connection.unsent)
+        queued_count, has_ended, waiting = 0, False, len(connection.unsent)
         while len(connection.unsent) == waiting:
-            said += len(phone.recv(1 << 16))
+            queued_count += len(phone.recv(1 << 16))
             server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 0.0))
         assert connection.unsent
         phone.shutdown(socket.SHUT_WR)
@@ -360,14 +362,14 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
         for _ in range(20_000):
             try:
                 data = phone.recv(1 << 20)
-                said, has_ended = said + len(data), not data
+                queued_count, has_ended = queued_count + len(data), not data
             except BlockingIOError:
                 server.run_iterations(1)
                 assert connection.unsent or connection.state == STATE_CLOSED
             if has_ended:
                 break
         each = len(RESPONSE % (1, 1)) + 4 + len(body)
-        assert (said, has_ended) == (200 * each, True)
+        assert (queued_count, has_ended) == (200 * each, True)
 
 
 def test_proxy_protocol_header_sets_the_source_address() -> None:
@@ -435,12 +437,12 @@ def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
             with caller:
                 caller.sendall(b"PROXY UNKNOWN\r\n" + (RESPONSE % (1, 1)) * (number % 2))
         server.run_iterations(1)
-        came = [event & 0xFFFF_FFFF for event in server.events]
+        ready_fds = [event & 0xFFFF_FFFF for event in server.events]
         server.run_iterations(1)
         assert (len(server.workers.messages), len(server.loop.pending_handshakes)) == (8, 4)
         assert [
             pending_handshake.fd for pending_handshake in server.loop.pending_handshakes
-        ] == came[16:], "who came last"
+        ] == ready_fds[16:], "who came last"
         server.run_iterations(1)
         assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
@@ -449,7 +451,7 @@ BARE = (RESPONSE % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
 
 
 @pytest.mark.parametrize(
-    ("message", "wanted"),
+    ("message", "expected"),
     [
         (BARE, RESPONSE % (1, 1)),
         (BARE + b"v=0\r\n", (RESPONSE % (1, 1)).replace(b": 0\r\n", b": 5\r\n") + b"v=0\r\n"),
@@ -457,13 +459,13 @@ BARE = (RESPONSE % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
         (BARE.replace(b"Call-ID", b"content-length: 0\r\nCall-ID"), None),
     ],
 )
-def test_outgoing_message_gets_a_content_length(message: bytes, wanted: bytes | None) -> None:
+def test_outgoing_message_gets_a_content_length(message: bytes, expected: bytes | None) -> None:
     with harness() as server, server.connect() as phone:
         phone.sendall(REQUEST % (1, 1))
         server.run_iterations()
         server.send(from_ring(server.workers.messages[0][0]), message)
         server.run_iterations()
-        assert phone.recv(4096) == (wanted or message)
+        assert phone.recv(4096) == (expected or message)
 
 
 def test_half_closed_connection_still_gets_its_responses() -> None:
@@ -476,17 +478,17 @@ def test_half_closed_connection_still_gets_its_responses() -> None:
         assert (server.flows.is_open(source.flow), server.loop.connection_by_address) == (False, {})
         server.send(source, REQUEST % (3, 3))
         ringing = [(RESPONSE % (n, n)).replace(b"200 OK", b"180 Ringing") for n in (1, 2)]
-        answers = [*ringing, RESPONSE % (1, 1), RESPONSE % (2, 2)]
-        for answer in answers:
+        responses = [*ringing, RESPONSE % (1, 1), RESPONSE % (2, 2)]
+        for response in responses:
             assert server.flows.accepts_responses(source.flow)
-            server.send(source, answer)
+            server.send(source, response)
             server.run_iterations()
         assert server.workers.unsent == [REQUEST % (3, 3)]
         assert not server.flows.accepts_responses(source.flow)
-        said = b""
+        received = b""
         while data := phone.recv(4096):
-            said += data
-        assert said == b"".join(answers)
+            received += data
+        assert received == b"".join(responses)
 
 
 def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> None:
@@ -497,17 +499,17 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
             server.run_iterations()
             phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         server.run_iterations()
-        answer = (RESPONSE % (1, 1)).replace(b";branch", port)
-        answer = answer.replace(
+        response = (RESPONSE % (1, 1)).replace(b";branch", port)
+        response = response.replace(
             b"Call-ID", b"From: <sip:a@b>;tag=1\r\nTo: <sip:a@b>;tag=2\r\nCall-ID"
         )
         for _ in range(2):
-            server.send(from_ring(server.workers.messages[0][0]), answer)
+            server.send(from_ring(server.workers.messages[0][0]), response)
         server.run_iterations()
         caller.settimeout(5)
-        with caller.accept()[0] as again_there:
+        with caller.accept()[0] as new_connection:
             server.run_iterations()
-            assert again_there.recv(4096) == 2 * answer, "by one connection"
+            assert new_connection.recv(4096) == 2 * response, "by one connection"
 
 
 RINGING, CANCEL = (
@@ -533,8 +535,8 @@ IDLE_CASES: dict[str, tuple[tuple[bytes, ...], int]] = {
 
 
 def test_idle_timeout_is_configurable(monkeypatch: pytest.MonkeyPatch) -> None:
-    began = float(int(time.monotonic()))
-    monkeypatch.setattr(time, "monotonic", lambda: began)
+    started_at = float(int(time.monotonic()))
+    monkeypatch.setattr(time, "monotonic", lambda: started_at)
     with harness(idle_seconds=300) as server, server.connect() as phone:
         (connection,) = server.loop.connections.values()
         phone.sendall(REQUEST % (1, 1))
@@ -543,16 +545,16 @@ def test_idle_timeout_is_configurable(monkeypatch: pytest.MonkeyPatch) -> None:
         server.run_iterations(2)
         for later in range(0, 320, 20):
             assert connection.state != STATE_CLOSED
-            monkeypatch.setattr(time, "monotonic", lambda later=later: began + later)
+            monkeypatch.setattr(time, "monotonic", lambda later=later: started_at + later)
             server.run_iterations(1)
         assert connection.state == STATE_CLOSED
 
 
 def test_idle_loop_sleeps() -> None:
     with harness() as server:
-        began = time.monotonic()
+        started_at = time.monotonic()
         assert server.loop.wait_for_events(0.05) == []
-        assert time.monotonic() - began >= 0.05
+        assert time.monotonic() - started_at >= 0.05
         assert not server.mailbox.inbox.wakeup_request_id(), "nobody has to wake it now"
 
 
@@ -577,15 +579,15 @@ def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
 
 def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections are checked every twenty seconds."""
-    began = float(int(time.monotonic()))  # sums of whole seconds are exact
+    started_at = float(int(time.monotonic()))  # sums of whole seconds are exact
     phones, left, closed = {}, {}, {}
-    monkeypatch.setattr(time, "monotonic", lambda: began)
+    monkeypatch.setattr(time, "monotonic", lambda: started_at)
     with harness() as server, ExitStack() as stack:
-        for name, (said, _) in IDLE_CASES.items():
+        for name, (messages, _) in IDLE_CASES.items():
             phones[name] = stack.enter_context(server.connect())
             left[name] = connection = [*server.loop.connections.values()][-1]
-            for turn, message in enumerate(said):
-                if turn % 2:
+            for index, message in enumerate(messages):
+                if index % 2:
                     server.send(from_ring(connection.source), message % (1, 1))
                 elif message:
                     phones[name].sendall(message % (1, 1))
@@ -593,7 +595,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
         server.flows.mark_registered(left["a registration"].source.flow)
         phones["a call that rings, and no more"].shutdown(socket.SHUT_WR)
         for later in range(0, 700, 20):
-            monkeypatch.setattr(time, "monotonic", lambda later=later: began + later)
+            monkeypatch.setattr(time, "monotonic", lambda later=later: started_at + later)
             if later == 100:
                 phones["more after 100 seconds"].sendall(b"\r\n\r\n")
                 server.run_iterations(1)
@@ -629,10 +631,10 @@ def test_each_message_must_arrive_within_four_seconds(ends: bool, monkeypatch) -
         7.1: b"",
     }
     with harness() as server, server.connect() as phone:
-        began, left = server.loop.now, []
+        started_at, left = server.loop.now, []
         for seconds, piece in pieces.items():
             phone.sendall(piece)
-            monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: began + seconds)
+            monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: started_at + seconds)
             server.events = server.loop.wait_for_events(0.01)  # does not sleep if a timer is due
             server.run_iterations()
             left.append(len(server.loop.connections))
@@ -713,9 +715,9 @@ def test_closed_connection_frees_its_buffers():
 
 def test_connection_without_a_proxy_header_times_out() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server, server.connect():
-        began, left = server.loop.now, []
+        started_at, left = server.loop.now, []
         for seconds in (9.5, 10.5):
-            server.loop.timers.fire_due(began + seconds)
+            server.loop.timers.fire_due(started_at + seconds)
             left.append(len(server.loop.connections))
         assert left == [1, 0]
 
@@ -751,21 +753,21 @@ def test_tick_returns_descriptors_that_it_does_not_own() -> None:
 
 def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> None:
     """Two handshakes run at a time, and two more connections may stay silent."""
-    clock, few = [time.monotonic()], {"handshakes": 2, "connections": 20}
+    clock, limits = [time.monotonic()], {"handshakes": 2, "connections": 20}
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
-    with harness(proxies=("127.0.0.0/8",), **few) as server, ExitStack() as stack:
-        there = ("127.0.0.1", server.port)
-        callers = [stack.enter_context(socket.create_connection(there)) for _ in range(6)]
-        ports, found = [caller.getsockname()[1] for caller in callers], []
-        for turn in range(4):
+    with harness(proxies=("127.0.0.0/8",), **limits) as server, ExitStack() as stack:
+        server_address = ("127.0.0.1", server.port)
+        callers = [stack.enter_context(socket.create_connection(server_address)) for _ in range(6)]
+        ports, results = [caller.getsockname()[1] for caller in callers], []
+        for iteration in range(4):
             server.run_iterations(3)
             assert server.events == [], "who waits does not wake it"
-            found.append([ports.index(c.source.port) for c in server.loop.connections.values()])
-            if turn == 1:
+            results.append([ports.index(c.source.port) for c in server.loop.connections.values()])
+            if iteration == 1:
                 callers[0].sendall(b"PROXY UNKNOWN\r\n")
                 server.run_iterations(2)
             clock[0] += 0.06
-        assert found == [[0, 1], [0, 1, 2, 3], [0, 2, 3, 4, 5], [0, 4, 5]]
+        assert results == [[0, 1], [0, 1, 2, 3], [0, 2, 3, 4, 5], [0, 4, 5]]
 
 
 def test_connection_is_kept_while_any_tracked_call_is_ringing() -> None:

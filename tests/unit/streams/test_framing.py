@@ -27,9 +27,9 @@ MESSAGE = HEAD + b"Content-Length: 5\r\n\r\nhello"
 
 def framed(*pieces: bytes) -> list[bytes]:
     framer = SipStreamFramer()
-    found = [each for piece in pieces for each in framer.feed(piece)]
+    messages = [each for piece in pieces for each in framer.feed(piece)]
     assert framer.error is None
-    return found
+    return messages
 
 
 def as_streamed(data: bytes) -> bytes | None:
@@ -175,23 +175,23 @@ def test_non_sip_data_ends_the_stream():
 
 def test_time_and_memory_are_linear():
     framer = SipStreamFramer()
-    began = time.thread_time()
+    started_at = time.thread_time()
     for _ in range(MAX_DATAGRAM_BYTES):
         framer.feed(b"a")
     assert framer.buffered_bytes == MAX_DATAGRAM_BYTES
     framer.feed(b"aa")
     assert framer.error is not None
     assert framer.error.status == 513
-    assert time.thread_time() - began < 5  # each byte copied again would take minutes
+    assert time.thread_time() - started_at < 5  # each byte copied again would take minutes
 
 
 def branch_and_kind(data: bytes) -> tuple[bytes, int]:
     """Return branch and kind, asserting that `scan_headers` and `scan_branch_and_method` agree."""
     head = scan_headers(data)
-    found = data[head.branch_start : head.branch_end], head.method_kind
+    result = data[head.branch_start : head.branch_end], head.method_kind
     head = scan_branch_and_method(data, True)
-    assert (data[head.branch_start : head.branch_end], head.method_kind) == found
-    return found
+    assert (data[head.branch_start : head.branch_end], head.method_kind) == result
+    return result
 
 
 @pytest.mark.parametrize("data", [data for _, data in STREAMED], ids=[name for name, _ in STREAMED])

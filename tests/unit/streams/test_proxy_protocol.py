@@ -34,12 +34,12 @@ LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
 def test_header_is_parsed_once_complete(header, named):
     for end in range(min(len(header), 256)):
         assert parse_proxy_header(header[:end]) is None
-    found = parse_proxy_header(header + b"OPTIONS sip:")
-    assert found is not None
-    assert found == parse_proxy_header(header), (
+    parsed = parse_proxy_header(header + b"OPTIONS sip:")
+    assert parsed is not None
+    assert parsed == parse_proxy_header(header), (
         "the client behind the proxy may send nothing at first"
     )
-    size, source = found
+    size, source = parsed
     assert size == len(header)
     assert (source.hostport if source else None) == named
 

@@ -20,8 +20,10 @@ from workers.settings.certificates import DAY_S, CertificateError, TlsContexts, 
 from workers.settings.streams import StreamSettings, TlsSettings
 
 
-def openssl(*words: str | Path, given: bytes = b"") -> bytes:
-    return subprocess.run(["openssl", *words], input=given, check=True, capture_output=True).stdout
+def openssl(*arguments: str | Path, stdin: bytes = b"") -> bytes:
+    return subprocess.run(
+        ["openssl", *arguments], input=stdin, check=True, capture_output=True
+    ).stdout
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +31,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a root CA, an intermediate CA and a `leaf` certificate; return the directory."""
     directory = tmp_path_factory.mktemp("pki")
     root = certificate(directory, "Root", stem="root")
-    for name, by, extension in (
+    for name, issuer, extension in (
         ("middle", root, "basicConstraints=CA:TRUE"),
         (
             "leaf",
@@ -41,9 +43,9 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (directory / "extension").write_text(extension)
         command = ["req", "-newkey", *KINDS["ec"], "-nodes", "-subj", f"/CN={name}", "-keyout", key]
         request = openssl(*command)
-        signed = ["-CA", by[0], "-CAkey", by[1], "-extfile", directory / "extension"]
+        signed = ["-CA", issuer[0], "-CAkey", issuer[1], "-extfile", directory / "extension"]
         signed += ["-CAcreateserial", "-days", "30"]
-        path.write_bytes(openssl("x509", "-req", *signed, given=request))
+        path.write_bytes(openssl("x509", "-req", *signed, stdin=request))
     return directory
 
 
@@ -65,9 +67,9 @@ def test_certificate_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
         plain.decode().encode("utf-16"),
         plain.replace(b"\n", b"\r\n"),
         plain.replace(b"\n", b"\\n"),
-        openssl("x509", "-text", given=plain),
-        openssl("x509", "-trustout", "-addtrust", "serverAuth", given=plain),
-        openssl("x509", "-outform", "der", given=plain) + b"\n",
+        openssl("x509", "-text", stdin=plain),
+        openssl("x509", "-trustout", "-addtrust", "serverAuth", stdin=plain),
+        openssl("x509", "-outform", "der", stdin=plain) + b"\n",
     ):
         (tmp_path / "some.crt").write_bytes(data)
         tls_contexts = load(tmp_path / "some.crt", pki / "leaf.key")
@@ -80,10 +82,10 @@ def test_key_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
     descriptors = len(os.listdir("/proc/self/fd"))
     for data in (
         b"\xef\xbb\xbf" + plain,
-        openssl("pkcs8", "-topk8", "-passout", "pass:secret", given=plain) + plain,
-        openssl("ec", given=plain),
-        openssl("ec", "-outform", "der", given=plain),
-        openssl("pkcs8", "-topk8", "-nocrypt", "-outform", "der", given=plain),
+        openssl("pkcs8", "-topk8", "-passout", "pass:secret", stdin=plain) + plain,
+        openssl("ec", stdin=plain),
+        openssl("ec", "-outform", "der", stdin=plain),
+        openssl("pkcs8", "-topk8", "-nocrypt", "-outform", "der", stdin=plain),
     ):
         (tmp_path / "some.key").write_bytes(data)
         assert load(pki / "leaf.crt", tmp_path / "some.key").days_until_expiry == 29
@@ -110,8 +112,8 @@ def test_certificate_without_san_uses_its_common_name(
     pki: Path, tmp_path: Path, subject: str, names: tuple[str, ...]
 ) -> None:
     """It may have no name at all; of two with the same name, the first is presented."""
-    made = openssl("req", "-x509", "-new", "-key", pki / "leaf.key", "-subj", subject)
-    (tmp_path / "some.crt").write_bytes(made)
+    generated = openssl("req", "-x509", "-new", "-key", pki / "leaf.key", "-subj", subject)
+    (tmp_path / "some.crt").write_bytes(generated)
     pairs = [
         {"certificate": path, "key": pki / "leaf.key"}
         for path in (tmp_path / "some.crt", pki / "leaf.crt")
@@ -138,17 +140,17 @@ def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
     tls_contexts = TlsContexts(TlsSettings.model_validate({**first, "more": [first, *more]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
-    for name, place in (("b.example", 1), ("b.test", 1), ("sip.test", 2), ("a.b.test", 0)):
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-        phone = client.wrap_bio(back, there, server_hostname=name)
+    for name, index in (("b.example", 1), ("b.test", 1), ("sip.test", 2), ("a.b.test", 0)):
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        phone = client.wrap_bio(to_client, to_server, server_hostname=name)
         for end in (
             phone,
-            tls_contexts.server_contexts[0].wrap_bio(there, back, server_side=True),
+            tls_contexts.server_contexts[0].wrap_bio(to_server, to_client, server_side=True),
             phone,
         ):
             with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
-        assert phone.getpeercert(True) == der(files[place][0]), name
+        assert phone.getpeercert(True) == der(files[index][0]), name
 
 
 def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path) -> None:
@@ -157,8 +159,8 @@ def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path)
         {"certificate": pki / f"{name}.crt", "key": pki / f"{name}.key"}
         for name in ("root", "leaf")
     )
-    given = {"more": [more], "client_ca": pki / "root.crt", "verify_servers": False}
-    tls_contexts = TlsContexts(TlsSettings.model_validate({**first, **given, "ciphers": cipher}))
+    options = {"more": [more], "client_ca": pki / "root.crt", "verify_servers": False}
+    tls_contexts = TlsContexts(TlsSettings.model_validate({**first, **options, "ciphers": cipher}))
     for context in (*tls_contexts.server_contexts, tls_contexts.client):
         older = [each["name"] for each in context.get_ciphers() if each["protocol"] != "TLSv1.3"]
         assert older == [cipher]
@@ -170,8 +172,8 @@ def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path)
 
 def test_1024_bit_key_is_accepted_if_the_ciphers_allow_it(tmp_path: Path) -> None:
     both = tmp_path / "both.pem"
-    made = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
-    both.write_bytes(openssl("req", "-x509", *made))
+    arguments = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
+    both.write_bytes(openssl("req", "-x509", *arguments))
     tls_contexts = TlsContexts(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
     assert tls_contexts.certificate_infos[0].host_names == ("old.test",)
 
@@ -189,10 +191,10 @@ def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
         (crt.read_bytes() + crt.read_bytes()[:300], "is truncated"),
         (crt.read_bytes().replace(b"M", b"*M"), "has a corrupt CERTIFICATE"),
         (request, "is a certificate signing request"),
-        (openssl("req", "-outform", "der", given=request), "is a certificate signing request"),
+        (openssl("req", "-outform", "der", stdin=request), "is a certificate signing request"),
         (bundle, "is a PKCS#12 bundle"),
         (signed, "is a PKCS#7 bundle"),
-        (openssl("pkcs7", "-outform", "der", given=signed), "is a PKCS#7 bundle"),
+        (openssl("pkcs7", "-outform", "der", stdin=signed), "is a PKCS#7 bundle"),
         (key.read_bytes() + request, "is a certificate signing request"),
         (key.read_bytes(), "is not a PEM certificate, but a private key"),
         (key.read_bytes().replace(b"PRIVATE", b"EC PRIVATE"), "PEM certificate, but a private key"),
@@ -239,10 +241,10 @@ def test_ca_files_are_accepted_in_any_encoding(pki: Path, tmp_path: Path) -> Non
     ):
         TlsContexts(settings.model_copy(update={"ciphers": "GOOD"}))
     lines = (pki / "root.crt").read_text().splitlines()
-    for kept, other in product(
+    for valid_lines, other in product(
         (lines[:2] + lines[3:], lines[:1] + lines[-1:]), ("server", "client")
     ):
-        (tmp_path / "ca").write_text("\n".join(kept))
+        (tmp_path / "ca").write_text("\n".join(valid_lines))
         with pytest.raises(CertificateError, match="ca has a corrupt CERTIFICATE"):
             TlsContexts(settings.model_copy(update={f"{other}_ca": None}))
     (tmp_path / "ca").write_bytes(b"nobody")
@@ -265,19 +267,19 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
         0,
         [*old.validity_warnings(time.time())],
     )
-    begins = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
+    not_before = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
     tls_contexts.certificate_infos[0] = replace(
-        tls_contexts.certificate_infos[0], not_before=begins, not_after=begins + 30 * DAY_S
+        tls_contexts.certificate_infos[0], not_before=not_before, not_after=not_before + 30 * DAY_S
     )
-    for after, said in (
+    for after, warnings in (
         (-1, ["is not valid before 2027-01-15: clients reject it until then"]),
         (0, []),
         (16 * DAY_S, []),
         (16 * DAY_S + 1, ["expires on 2027-02-14"]),
         (30 * DAY_S, ["expired on 2027-02-14: clients reject it"]),
     ):
-        assert [*tls_contexts.validity_warnings(begins + after)] == [
-            f"{pki}/leaf.crt {each}" for each in said
+        assert [*tls_contexts.validity_warnings(not_before + after)] == [
+            f"{pki}/leaf.crt {each}" for each in warnings
         ]
 
 
@@ -312,7 +314,7 @@ def test_origins_are_normalized_as_browsers_send_them(written, sent):
 
 
 @pytest.mark.parametrize(
-    ("origin", "said"),
+    ("origin", "warning"),
     [
         ("https://*.example.com", "has a wildcard"),
         ("*", "has a wildcard"),
@@ -321,18 +323,20 @@ def test_origins_are_normalized_as_browsers_send_them(written, sent):
         ("https://phone.example.com:port", "is not a web origin"),
     ],
 )
-def test_origin_that_can_never_match_is_reported_by_check(origin, said):
+def test_origin_that_can_never_match_is_reported_by_check(origin, warning):
     settings = StreamSettings(origins=[origin, "https://phone.example.com", origin])
     assert settings.origins[0] == origin
     assert [
-        f'origins: "{origin}" {said}' in origin_error for origin_error in settings.origin_errors
+        f'origins: "{origin}" {warning}' in origin_error for origin_error in settings.origin_errors
     ] == [
         True,
         True,
     ]
 
 
-@pytest.mark.parametrize(("files", "usual"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)])
-def test_default_connection_limit_follows_the_open_file_limit(files, usual, monkeypatch):
+@pytest.mark.parametrize(
+    ("files", "default_limit"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)]
+)
+def test_default_connection_limit_follows_the_open_file_limit(files, default_limit, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, files))
-    assert StreamSettings().connections == usual
+    assert StreamSettings().connections == default_limit

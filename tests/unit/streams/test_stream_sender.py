@@ -69,113 +69,113 @@ class SenderSetup:
 
 def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
     """WebSocket clients cannot be connected to; others are reached at their Via port."""
-    called = address_with_transport(parse_address(b"192.0.2.9", 5070), TCP)
-    for transport, elsewhere in ((TCP, called), (WS, None)):
-        sending, found = SenderSetup(transport), []
+    via_address = address_with_transport(parse_address(b"192.0.2.9", 5070), TCP)
+    for transport, elsewhere in ((TCP, via_address), (WS, None)):
+        setup, destinations = SenderSetup(transport), []
         for end in (
             lambda _: None,
-            sending.flows.mark_half_closed,
-            sending.flows.mark_connection_closed,
+            setup.flows.mark_half_closed,
+            setup.flows.mark_connection_closed,
         ):
             end(0)
-            found.append((sending.destination_of(REQUEST), sending.destination_of(RESPONSE)))
-        there = sending.address
-        assert found == [(there, there), (None, there), (None, elsewhere)]
+            destinations.append((setup.destination_of(REQUEST), setup.destination_of(RESPONSE)))
+        source = setup.address
+        assert destinations == [(source, source), (None, source), (None, elsewhere)]
 
 
 def test_requests_are_queued_before_responses() -> None:
-    sending = SenderSetup(TCP)
-    both = [(data, sending.address, FIRST_STREAM_LISTENER_ID, None) for data in (RESPONSE, REQUEST)]
-    assert sending.sender.send_requests(both * 2, []) == []
-    sending.sender.send_responses([])
-    assert [data for *_, data in sending.mailbox.inbox.pop_batch(10)] == [REQUEST] * 2 + [
+    setup = SenderSetup(TCP)
+    both = [(data, setup.address, FIRST_STREAM_LISTENER_ID, None) for data in (RESPONSE, REQUEST)]
+    assert setup.sender.send_requests(both * 2, []) == []
+    setup.sender.send_responses([])
+    assert [data for *_, data in setup.mailbox.inbox.pop_batch(10)] == [REQUEST] * 2 + [
         RESPONSE
     ] * 2
 
 
 def test_datagrams_are_returned_to_the_caller() -> None:
-    sending, phone = SenderSetup(TCP), parse_address(b"192.0.2.9", 5060)
+    setup, phone = SenderSetup(TCP), parse_address(b"192.0.2.9", 5060)
     datagram = (REQUEST, phone, 0, None)
-    assert sending.sender.send_requests([datagram, (REQUEST, sending.address, 0, None)], []) == [
+    assert setup.sender.send_requests([datagram, (REQUEST, setup.address, 0, None)], []) == [
         datagram
     ]
 
 
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
-    sending = SenderSetup(TCP)
-    sending.flows.set_process_state(STREAMS_PROCESS_STOPPED)
-    sending.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
-    assert sending.destination_of(REQUEST) is None
-    sending.flows.set_process_state(STREAMS_PROCESS_ACCEPTING)
-    sending.sender.flow_tables.tables.append(FlowTable.create(1, 7))
+    setup = SenderSetup(TCP)
+    setup.flows.set_process_state(STREAMS_PROCESS_STOPPED)
+    setup.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
+    assert setup.destination_of(REQUEST) is None
+    setup.flows.set_process_state(STREAMS_PROCESS_ACCEPTING)
+    setup.sender.flow_tables.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
-        sending.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
-        assert sending.destination_of(REQUEST) == sending.address
-    sending.sender.flow_tables.tables[1].reset()
-    mailboxes = [sending.mailbox, Mailbox.open(1 << 16)]
-    streams: Any = SimpleNamespace(flow_tables=sending.sender.flow_tables, mailboxes=mailboxes)
-    called = [
+        setup.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
+        assert setup.destination_of(REQUEST) == setup.address
+    setup.sender.flow_tables.tables[1].reset()
+    mailboxes = [setup.mailbox, Mailbox.open(1 << 16)]
+    streams: Any = SimpleNamespace(flow_tables=setup.sender.flow_tables, mailboxes=mailboxes)
+    destinations = [
         address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         for port in range(5060, 5160)
     ]
     sender, asleep = StreamSender(streams), [each.inbox.request_wakeup() for each in mailboxes]
-    sender.send_requests([(REQUEST, each, FIRST_STREAM_LISTENER_ID, None) for each in called], [])
+    sender.send_requests(
+        [(REQUEST, each, FIRST_STREAM_LISTENER_ID, None) for each in destinations], []
+    )
     assert not any(each.inbox.is_empty for each in mailboxes), "two processes share the load"
     sender.send_responses([])
     assert [is_readable(each.eventfd) for each in mailboxes] == asleep == [True, True]
 
 
 def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
-    sending, gone = SenderSetup(TCP), FlowTable.create(1, 7)
-    sending.sender.flow_tables.tables.append(gone)
-    flow = gone.add_connection(
+    setup, dead_table = SenderSetup(TCP), FlowTable.create(1, 7)
+    setup.sender.flow_tables.tables.append(dead_table)
+    flow = dead_table.add_connection(
         0, FIRST_STREAM_LISTENER_ID, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
     )
-    sending.address = address_with_transport(sending.address, TCP, flow)
-    gone.mark_connection_closed(0)
-    assert sending.destination_of(RESPONSE) == address_with_transport(
+    setup.address = address_with_transport(setup.address, TCP, flow)
+    dead_table.mark_connection_closed(0)
+    assert setup.destination_of(RESPONSE) == address_with_transport(
         parse_address(b"192.0.2.9", 5070), TCP
     )
 
 
 def test_full_ring_fails_the_send_and_a_sleeping_process_is_woken() -> None:
-    sending, failed = SenderSetup(TCP), []
-    assert sending.mailbox.inbox.request_wakeup()
+    setup, failed = SenderSetup(TCP), []
+    assert setup.mailbox.inbox.request_wakeup()
     large = REQUEST.ljust(20_000, b"x")
-    entries = [(large, sending.address, FIRST_STREAM_LISTENER_ID, None)] * 9
-    sending.sender.send_requests(entries, failed)
-    sending.sender.send_responses(failed)
-    assert os.eventfd_read(sending.mailbox.eventfd) == 1
-    assert len(failed) + len(sending.mailbox.inbox.pop_batch(9)) == 9
+    entries = [(large, setup.address, FIRST_STREAM_LISTENER_ID, None)] * 9
+    setup.sender.send_requests(entries, failed)
+    setup.sender.send_responses(failed)
+    assert os.eventfd_read(setup.mailbox.eventfd) == 1
+    assert len(failed) + len(setup.mailbox.inbox.pop_batch(9)) == 9
     assert failed
 
 
-@pytest.mark.parametrize("way", ["to a connection", "from a connection", "into the history"])
-def test_message_that_is_never_resent_waits_for_a_busy_ring(way: str, monkeypatch) -> None:
+@pytest.mark.parametrize("direction", ["to a connection", "from a connection", "into the history"])
+def test_message_that_is_never_resent_waits_for_a_busy_ring(direction: str, monkeypatch) -> None:
     def hold() -> None:
         ring.arena.lock(layout.HEADER_BYTES)
-        os.write(holds, b".")
+        os.write(locked_write, b".")
         time.sleep(0.03)  # simulate preemption
         ring.arena.unlock(layout.HEADER_BYTES)
 
     monkeypatch.setattr("proxy.shm.inbox.LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
-    sending, workers, history, lost = SenderSetup(TCP), Workers(), log([]), []
-    ring = sending.mailbox.inbox if way == "to a connection" else workers.inbox
-    history.set_event_inbox(ring, lambda: lost.append(way))
-    held, holds = os.pipe()
+    setup, workers, history, lost = SenderSetup(TCP), Workers(), log([]), []
+    ring = setup.mailbox.inbox if direction == "to a connection" else workers.inbox
+    history.set_event_inbox(ring, lambda: lost.append(direction))
+    locked_read, locked_write = os.pipe()
     other = spawn(hold)
-    os.read(held, 1)
-    if way == "to a connection":
-        sending.sender.send_requests(
-            [(REQUEST, sending.address, FIRST_STREAM_LISTENER_ID, None)], lost
-        )
-    elif way == "from a connection":
-        workers.delivery.dispatch(1, FIRST_STREAM_LISTENER_ID, sending.address, 0, REQUEST)
+    os.read(locked_read, 1)
+    if direction == "to a connection":
+        setup.sender.send_requests([(REQUEST, setup.address, FIRST_STREAM_LISTENER_ID, None)], lost)
+    elif direction == "from a connection":
+        workers.delivery.dispatch(1, FIRST_STREAM_LISTENER_ID, setup.address, 0, REQUEST)
     else:
         history.add_to_history(HistoryEvent(EventKind.REGISTERED, 1, b"alice@example.com"))
     assert (wait(other), len(ring.pop_batch(9)), lost) == (0, 1, [])
-    for fd in (held, holds, workers.eventfd):
+    for fd in (locked_read, locked_write, workers.eventfd):
         os.close(fd)
 
 

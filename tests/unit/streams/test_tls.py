@@ -51,21 +51,21 @@ def client(ciphers: str = "DEFAULT", newest: ssl.TLSVersion | None = None) -> ss
     return context
 
 
-def run_in_thread(server: Harness, act: Callable[[], Any]) -> Any:
-    """Run `act` in a thread while stepping the server; return its result or OSError."""
-    found: list[Any] = []
+def run_in_thread(server: Harness, action: Callable[[], Any]) -> Any:
+    """Run `action` in a thread while stepping the server; return its result or OSError."""
+    results: list[Any] = []
 
     def run() -> None:
         try:
-            found.append(act())
+            results.append(action())
         except OSError as error:
-            found.append(error)
+            results.append(error)
 
     thread = threading.Thread(target=run)
     thread.start()
     while thread.is_alive():
         server.run_iterations(1)
-    return found[0]
+    return results[0]
 
 
 def call(server: Harness, context: ssl.SSLContext, name: str | None = None) -> Any:
@@ -81,10 +81,10 @@ def test_request_and_response_over_tls(settings: TlsSettings) -> None:
         assert source.transport == TLS
         server.send(from_ring(source), RESPONSE % (1, 1) + bytes(40_000))
         server.run_iterations()
-        size, got = len(RESPONSE % (1, 1)) + 40_000, b""
-        while len(got) < size:
-            got += run_in_thread(server, lambda: phone.recv(65_536))
-        assert got == RESPONSE % (1, 1) + bytes(40_000)
+        size, received = len(RESPONSE % (1, 1)) + 40_000, b""
+        while len(received) < size:
+            received += run_in_thread(server, lambda: phone.recv(65_536))
+        assert received == RESPONSE % (1, 1) + bytes(40_000)
         assert server.flows.is_open(source.flow)
         with socket.socket(fileno=os.dup(phone.fileno())) as below:
             below.sendall(b"\x17\x03\x03\0\x05hello")
@@ -109,17 +109,17 @@ def test_minimum_tls_version_is_configurable(settings: TlsSettings) -> None:
 
 
 def test_certificate_is_selected_by_sni(settings: TlsSettings, directory: Path) -> None:
-    shown = {}
+    presented = {}
     with harness(transport=TLS, tls=settings) as server:
         for name in ("sip.test", "A.Other.test", "Third.test", "unknown.test", None):
             with call(server, client(), name) as phone:
-                shown[name] = ssl.DER_cert_to_PEM_cert(phone.getpeercert(True))
+                presented[name] = ssl.DER_cert_to_PEM_cert(phone.getpeercert(True))
     first, other, third = (
         (directory / f"{stem}-ec.crt").read_text()
         for stem in ("sip.test", "any.other.test", "third.test")
     )
-    usual = dict.fromkeys(("sip.test", "unknown.test", None), first)
-    assert shown == usual | {"A.Other.test": other, "Third.test": third}
+    defaults = dict.fromkeys(("sip.test", "unknown.test", None), first)
+    assert presented == defaults | {"A.Other.test": other, "Third.test": third}
 
 
 def test_each_sni_name_gets_a_certificate_that_covers_it(tmp_path: Path) -> None:
@@ -129,9 +129,11 @@ def test_each_sni_name_gets_a_certificate_that_covers_it(tmp_path: Path) -> None
     pairs = {"more": [{"certificate": more[0], "key": more[1]}]}
     settings = TlsSettings.model_validate({"certificate": path, "key": key, **pairs})
     with harness(transport=TLS, tls=settings) as server:
-        for name, shown in (("a.test", path), ("b.test", more[0]), (None, path)):
+        for name, expected in (("a.test", path), ("b.test", more[0]), (None, path)):
             with call(server, client(), name) as phone:
-                assert phone.getpeercert(True) == ssl.PEM_cert_to_DER_cert(shown.read_text()), name
+                assert phone.getpeercert(True) == ssl.PEM_cert_to_DER_cert(expected.read_text()), (
+                    name
+                )
 
 
 def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
@@ -164,16 +166,16 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
 
 
 def after_handshake(
-    context: ssl.SSLContext | None, theirs: ssl.SSLContext | None = None
+    context: ssl.SSLContext | None, client_context: ssl.SSLContext | None = None
 ) -> tuple[TlsLayer, TlsLayer]:
     """Return a server and a client TLS layer that have completed the handshake."""
     assert context is not None
-    server, phone = TlsLayer(context, True), TlsLayer(theirs or client(), False)
-    heard: bytes | None = b""
+    server, phone = TlsLayer(context, True), TlsLayer(client_context or client(), False)
+    received: bytes | None = b""
     for _ in range(2):
-        phone.do_handshake(heard)
+        phone.do_handshake(received)
         server.do_handshake(phone.encrypt(b""))
-        heard = server.encrypt(b"")
+        received = server.encrypt(b"")
     return server, phone
 
 
@@ -193,16 +195,18 @@ def test_handshake_output_is_buffered_until_sent(settings: TlsSettings) -> None:
 
 def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
     """An example is the response to a post-handshake certificate request."""
-    context, theirs = TlsContexts(settings).server_contexts[0], client()
+    context, client_context = TlsContexts(settings).server_contexts[0], client()
     context.verify_mode = ssl.CERT_OPTIONAL
-    context.post_handshake_auth = theirs.post_handshake_auth = True
-    ours = StreamConnection(ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0)
-    trunk, ours.tls = after_handshake(context, theirs)
+    context.post_handshake_auth = client_context.post_handshake_auth = True
+    connection = StreamConnection(
+        ConnectionCallbacks(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0
+    )
+    trunk, connection.tls = after_handshake(context, client_context)
     trunk.ssl_object.verify_client_post_handshake()
-    assert ours.tls.decrypt(trunk.encrypt(b"who?")) == b"who?"
-    assert ours.has_output()
-    ours.queue_message(b"me")
-    assert trunk.decrypt(ours.take_output()) == b"me"
+    assert connection.tls.decrypt(trunk.encrypt(b"who?")) == b"who?"
+    assert connection.has_output()
+    connection.queue_message(b"me")
+    assert trunk.decrypt(connection.take_output()) == b"me"
 
 
 def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> None:
@@ -211,15 +215,17 @@ def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> 
     server, phone = after_handshake(certificates.server)
     pieces = [bytes([n]) * length for n, length in enumerate((1, 300, 16_384, 16_385, 50_000))]
     for size in (7, 1_400, 16_384, 100_000):
-        said = b"".join(map(phone.encrypt, pieces))
-        heard = [server.decrypt(said[at : at + size]) for at in range(0, len(said), size)]
-        assert b"".join(heard) == b"".join(pieces)
+        encrypted = b"".join(map(phone.encrypt, pieces))
+        received = [
+            server.decrypt(encrypted[at : at + size]) for at in range(0, len(encrypted), size)
+        ]
+        assert b"".join(received) == b"".join(pieces)
     assert server.decrypt(phone.encrypt(b"two ") + phone.encrypt(b"records")) == b"two records"
-    said = phone.encrypt(b"first") + phone.encrypt(bytes(70_000))
-    end = 14 + int.from_bytes(said[12:14], "big")  # makes the middle piece look like a record
-    heard = [server.decrypt(each) for each in (said[:9], said[9:end])]
+    encrypted = phone.encrypt(b"first") + phone.encrypt(bytes(70_000))
+    end = 14 + int.from_bytes(encrypted[12:14], "big")  # makes the middle piece look like a record
+    received = [server.decrypt(each) for each in (encrypted[:9], encrypted[9:end])]
     assert phone.decrypt(server.encrypt(b"meanwhile")) == b"meanwhile"
-    assert b"".join(heard) + server.decrypt(said[end:]) == b"first" + bytes(70_000)
+    assert b"".join(received) + server.decrypt(encrypted[end:]) == b"first" + bytes(70_000)
 
 
 def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
@@ -242,8 +248,11 @@ def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
     assert other[0].decrypt(other[1].encrypt(b"other")) == b"other"
     assert other[1].decrypt(other[0].encrypt(b"answer")) == b"answer"
     leaving = after_handshake(context)
-    said = leaving[1].encrypt(b"bye") + leaving[1].close_notify()
-    assert (leaving[0].decrypt(said + b"and more"), leaving[0].is_peer_closed) == (b"bye", True)
+    encrypted = leaving[1].encrypt(b"bye") + leaving[1].close_notify()
+    assert (leaving[0].decrypt(encrypted + b"and more"), leaving[0].is_peer_closed) == (
+        b"bye",
+        True,
+    )
     assert other[0].decrypt(other[1].encrypt(b"still")) == b"still"
 
 
@@ -280,8 +289,8 @@ def test_session_tickets_are_issued_only_for_rsa(settings: TlsSettings, director
 
 
 def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> None:
-    few = {"handshakes": 2, "connections": 100}
-    with harness(transport=TLS, tls=settings, **few) as server, ExitStack() as stack:
+    limits = {"handshakes": 2, "connections": 100}
+    with harness(transport=TLS, tls=settings, **limits) as server, ExitStack() as stack:
         for _ in range(14):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
         deadline = time.monotonic() + 30  # the kernel defers silent connections for a second
@@ -333,8 +342,10 @@ def test_outgoing_tls_verifies_the_server_name(directory: Path) -> None:
             "the peer presented no client certificate"
         )
         with call(server, client()) as guest:  # an unauthenticated client could be any host there
-            there = parse_address(b"127.0.0.1", guest.getsockname()[1])
-            server.send(address_with_transport(there, TLS, 0, there.host), REQUEST % (6, 6))
+            guest_address = parse_address(b"127.0.0.1", guest.getsockname()[1])
+            server.send(
+                address_with_transport(guest_address, TLS, 0, guest_address.host), REQUEST % (6, 6)
+            )
             server.run_iterations()
             assert server.workers.unsent[1:] == [REQUEST % (6, 6)]
 
@@ -368,7 +379,10 @@ def test_trunk_is_identified_by_its_client_certificate_names(
                 assert source.name == name
                 server.send(from_ring(source), RESPONSE % (1, 1))
                 server.run_iterations()
-                assert run_in_thread(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (1, 1)
+                assert run_in_thread(server, lambda sock=phone: sock.recv(4096)) == RESPONSE % (
+                    1,
+                    1,
+                )
 
 
 def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
@@ -398,13 +412,16 @@ def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
     (context, *_) = TlsContexts(settings).server_contexts
     context.num_tickets = 1
     trunk = TlsLayer(context, True)
-    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as there:
+    with (
+        harness(transport=TLS, tls=settings) as server,
+        socket.create_server(ANY_LOCAL_PORT) as peer,
+    ):
         to = address_with_transport(
-            parse_address(b"127.0.0.1", there.getsockname()[1]), TLS, 0, b"trunk.test"
+            parse_address(b"127.0.0.1", peer.getsockname()[1]), TLS, 0, b"trunk.test"
         )
         server.send(to, RESPONSE % (1, 1))
         server.run_iterations(2)
-        with there.accept()[0] as accepted:
+        with peer.accept()[0] as accepted:
             accepted.settimeout(5)
             while trunk.do_handshake(accepted.recv(65_536)) is None:
                 accepted.sendall(trunk.encrypt(b""))
@@ -420,12 +437,15 @@ def test_connection_is_closed_when_tls_blocks_writing(directory: Path) -> None:
 def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
     settings: TlsSettings, name: bytes
 ) -> None:
-    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as there:
-        port = there.getsockname()[1]
-        answer = (RESPONSE % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
-        answer = answer.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
+    with (
+        harness(transport=TLS, tls=settings) as server,
+        socket.create_server(ANY_LOCAL_PORT) as peer,
+    ):
+        port = peer.getsockname()[1]
+        response = (RESPONSE % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
+        response = response.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
         # a closed flow
-        server.send(address_with_transport(parse_address(b"127.0.0.1", port), TLS, 7), answer)
+        server.send(address_with_transport(parse_address(b"127.0.0.1", port), TLS, 7), response)
         server.run_iterations(2)
         assert (
             server.loop.connections,
@@ -442,11 +462,14 @@ def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
 def test_close_during_our_handshake_returns_requests_at_once() -> None:
     """No server name is needed when servers are not verified."""
     settings = TlsSettings(verify_servers=False)
-    with harness(transport=TLS, tls=settings) as server, socket.create_server(ANY_LOCAL_PORT) as there:
-        to = address_with_transport(parse_address(b"127.0.0.1", there.getsockname()[1]), TLS)
+    with (
+        harness(transport=TLS, tls=settings) as server,
+        socket.create_server(ANY_LOCAL_PORT) as peer,
+    ):
+        to = address_with_transport(parse_address(b"127.0.0.1", peer.getsockname()[1]), TLS)
         server.send(to, REQUEST % (1, 1))
         server.run_iterations(2)
-        with there.accept()[0] as accepted:
+        with peer.accept()[0] as accepted:
             assert accepted.recv(65_536).startswith(b"\x16\x03")
         server.run_iterations(2)
         assert (server.loop.connections, server.workers.unsent) == ({}, [REQUEST % (1, 1)])
@@ -455,11 +478,11 @@ def test_close_during_our_handshake_returns_requests_at_once() -> None:
 def before_last_handshake_message(server: Harness, below: socket.socket) -> TlsLayer:
     """Return a client TLS layer that has yet to send its last handshake message."""
     below.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    phone, heard = TlsLayer(client(), False), b""
-    while phone.do_handshake(heard) is None:
+    phone, received = TlsLayer(client(), False), b""
+    while phone.do_handshake(received) is None:
         below.sendall(phone.encrypt(b""))
         server.run_iterations(3)
-        heard = below.recv(65_536)
+        received = below.recv(65_536)
     return phone
 
 

@@ -40,17 +40,17 @@ def split(data: bytes, chance: random.Random) -> list[bytes]:
 def test_fragmented_client_messages_are_reassembled(size):
     chance = random.Random(size)
     for _ in range(20):
-        ours, theirs = WebSocketFrameReader(), client()
+        reader, peer = WebSocketFrameReader(), client()
         payload = chance.randbytes(size)
         stream = b""
         pieces = split(payload, chance)
         for piece in pieces[:-1]:
-            stream += theirs.send(BytesMessage(piece, message_finished=False))
-            stream += theirs.send(Pong(b"in between"))
-        stream += theirs.send(BytesMessage(pieces[-1]))
-        found = [each for part in split(stream, chance) for each in ours.feed(part)]
-        assert ours.close_code == 0
-        assert found == [(OPCODE_PONG, b"in between")] * (len(pieces) - 1) + [
+            stream += peer.send(BytesMessage(piece, message_finished=False))
+            stream += peer.send(Pong(b"in between"))
+        stream += peer.send(BytesMessage(pieces[-1]))
+        messages = [each for part in split(stream, chance) for each in reader.feed(part)]
+        assert reader.close_code == 0
+        assert messages == [(OPCODE_PONG, b"in between")] * (len(pieces) - 1) + [
             (OPCODE_BINARY, payload)
         ]
 
@@ -69,13 +69,13 @@ def test_only_valid_utf8_is_sent_as_text():
 
 @pytest.mark.parametrize("size", [*SIZES, 65_536])
 def test_wsproto_accepts_our_frames(size):
-    theirs = client()
-    theirs.receive_data(
+    peer = client()
+    peer.receive_data(
         build_frame(OPCODE_TEXT, b"x" * size)
         + build_frame(OPCODE_PING, b"ping")
         + build_frame(OPCODE_CLOSE, b"\x03\xe8")
     )
-    events = list(theirs.events())
+    events = list(peer.events())
     text = "".join(event.data for event in events if isinstance(event, TextMessage))
     assert text == "x" * size
     assert any(isinstance(event, Message) and event.message_finished for event in events)
@@ -128,10 +128,10 @@ def test_fragmented_message_has_the_same_size_limit():
 
 def test_endless_empty_fragments_are_rejected():
     """Each fragment uses memory although its length is zero."""
-    ours, theirs = WebSocketFrameReader(), client()
-    first = theirs.send(BytesMessage(b"", message_finished=False))
-    ours.feed(first)
-    piece = theirs.send(BytesMessage(b"", message_finished=False))
+    reader, peer = WebSocketFrameReader(), client()
+    first = peer.send(BytesMessage(b"", message_finished=False))
+    reader.feed(first)
+    piece = peer.send(BytesMessage(b"", message_finished=False))
     for _ in range(MAX_DATAGRAM_BYTES // 1_000 + 2):
-        ours.feed(piece * 1_000)
-    assert ours.close_code == CLOSE_MESSAGE_TOO_BIG
+        reader.feed(piece * 1_000)
+    assert reader.close_code == CLOSE_MESSAGE_TOO_BIG

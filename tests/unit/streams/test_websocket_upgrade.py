@@ -19,13 +19,13 @@ class Browser:
     def __init__(self, server: Harness, origin: str = "https://phone.test", protocol: str = "sip"):
         self.server, self.socket = server, server.connect()
         self.ws = WSConnection(ConnectionType.CLIENT)
-        asked = Request(
+        upgrade = Request(
             host="sip.test",
             target="/",
             subprotocols=[protocol],
             extra_headers=[(b"Origin", origin.encode())],
         )
-        self.socket.sendall(self.ws.send(asked))
+        self.socket.sendall(self.ws.send(upgrade))
         self.first = self.events()[0]
 
     def events(self) -> list[object]:
@@ -65,7 +65,7 @@ def test_idle_websocket_is_pinged() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "heard"),
+    ("frame", "expected"),
     [
         (b"\x89\x82\0\0\0\0hi", b"\x8a\x02hi"),  # a ping
         (b"\x88\x85\0\0\0\0\x0f\xa1bye", b"\x88\x02\x0f\xa1"),  # a Close frame with a reason
@@ -73,27 +73,27 @@ def test_idle_websocket_is_pinged() -> None:
         (b"\x81\x05hello", b"\x88\x02\x03\xea"),  # a protocol error: 1002
     ],
 )
-def test_control_and_keepalive_frames_get_a_response(said: bytes, heard: bytes) -> None:
+def test_control_and_keepalive_frames_get_a_response(frame: bytes, expected: bytes) -> None:
     with harness(transport=WS) as server:
         browser = Browser(server)
-        browser.socket.sendall(said)
+        browser.socket.sendall(frame)
         server.run_iterations()
-        assert browser.socket.recv(99) == heard
-        assert bool(server.loop.connections) == (heard[0] != 0x88)
-        assert server.counters.values.get(STREAMS_UNREADABLE, 0) == (said[0] == 0x81)
+        assert browser.socket.recv(99) == expected
+        assert bool(server.loop.connections) == (expected[0] != 0x88)
+        assert server.counters.values.get(STREAMS_UNREADABLE, 0) == (frame[0] == 0x81)
         browser.socket.close()
 
 
 def test_incomplete_frame_times_out_with_going_away() -> None:
     """No Close frame is sent if the client has already disconnected."""
     with harness(transport=WS) as server:
-        slow, gone = Browser(server).socket, Browser(server).socket
-        for each in (slow, gone):
+        slow, closing = Browser(server).socket, Browser(server).socket
+        for each in (slow, closing):
             each.sendall(b"\x81\x85\0\0\0\0he")
         server.run_iterations(2)
         connections = [*server.loop.connections.values()]
-        gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        gone.close()
+        closing.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        closing.close()
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (slow.recv(99), server.loop.connections) == (b"\x88\x02\x03\xe9", {})
         assert [each.partial_message_bytes() for each in connections] == [0, 0], (
@@ -191,17 +191,17 @@ def test_forwarded_address_is_used_only_from_trusted_proxies(lines: bytes, sourc
 def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:
     lines = HANDSHAKE + b"X-Forwarded-For: 198.51.100.7\r\n\r\n"
     with harness(transport=WS, proxies=("127.0.0.0/8",), per_source=1) as server:
-        answers = []
+        responses = []
         with server.connect() as one, server.connect() as two:
             for browser in (one, two):
                 browser.sendall(lines)
                 server.run_iterations()
-                answers.append(browser.recv(4096)[9:12])
-        assert answers == [b"101", b"503"]
+                responses.append(browser.recv(4096)[9:12])
+        assert responses == [b"101", b"503"]
 
 
 @pytest.mark.parametrize(
-    ("data", "answer"),
+    ("data", "status"),
     [
         (HANDSHAKE.replace(b"websocket", b"h2c") + b"\r\n", b"426 Upgrade Required"),
         (HANDSHAKE + b"Transfer-Encoding: gzip\r\n\r\n", b"501 Not Implemented"),
@@ -209,9 +209,9 @@ def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:
         (b"\x16\x03\x01\r\n\r\n", b"400 Bad Request"),
     ],
 )
-def test_non_websocket_request_gets_an_http_error(data: bytes, answer: bytes) -> None:
+def test_non_websocket_request_gets_an_http_error(data: bytes, status: bytes) -> None:
     with harness(transport=WS) as server, server.connect() as phone:
         phone.sendall(data)
         server.run_iterations()
-        assert phone.recv(4096).startswith(b"HTTP/1.1 " + answer)
+        assert phone.recv(4096).startswith(b"HTTP/1.1 " + status)
         assert not server.loop.connections

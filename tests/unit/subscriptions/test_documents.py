@@ -39,9 +39,11 @@ def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
         assert other == (("sip:2@x" if calls else "sip:1@x") if shows_callers else None)
 
 
-@pytest.mark.parametrize(("uri", "shown"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
-def test_display_name_is_user_part_unless_uri_is_truncated(uri, shown):
-    assert party_elements(uri).startswith(f'<identity display="{shown}">{uri.decode()}</identity>')
+@pytest.mark.parametrize(("uri", "display_name"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
+def test_display_name_is_user_part_unless_uri_is_truncated(uri, display_name):
+    assert party_elements(uri).startswith(
+        f'<identity display="{display_name}">{uri.decode()}</identity>'
+    )
 
 
 @pytest.mark.parametrize(
@@ -82,9 +84,11 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         b"",
         "<xmlé/>".encode(),
     )
-    way = notice.routing(b"")
-    assert notice.build_request(way, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(lines)
-    assert (way.next_hop, way.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
+    routing = notice.routing(b"")
+    assert notice.build_request(routing, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(
+        lines
+    )
+    assert (routing.next_hop, routing.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
     watcher.path = b""
     nearer = Notification(b"102@x", watcher, 7, left, b"")
     assert nearer.routing(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", (

@@ -22,7 +22,7 @@ EDGE = b"<sip:edge.example.net;lr>"
 
 
 @pytest.mark.parametrize(
-    ("received", "path", "reached", "routes", "seen", "is_same"),
+    ("received", "path", "source", "routes", "seen", "is_same"),
     [
         # behind the same NAT router, and behind a different one
         (b"203.0.113.1:5062", b"", b"203.0.113.1:5099", b"", b"203.0.113.1:5099", True),
@@ -44,14 +44,14 @@ EDGE = b"<sip:edge.example.net;lr>"
     ],
 )
 def test_phone_is_identified_by_where_it_is_reached(
-    tmp_path, received, path, reached, routes, seen, is_same
+    tmp_path, received, path, source, routes, seen, is_same
 ):
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
     binding = Binding(INSIDE, b"c", 1)
     binding.received, binding.path = received, path
     assert commit_bindings(table, b"101@example.com", 0, [binding])
     (phone,) = lookup(table, b"101@example.com", "", 0)
-    assert (phone_id(phone) in possible_phone_ids(INSIDE, reached, routes, seen)) == is_same
+    assert (phone_id(phone) in possible_phone_ids(INSIDE, source, routes, seen)) == is_same
 
 
 def test_contact_is_normalised_for_matching():
@@ -61,16 +61,16 @@ def test_contact_is_normalised_for_matching():
 
 
 @pytest.mark.parametrize("registered", [b"", b":5060"])
-@pytest.mark.parametrize("called", [b"", b":5060"])
-def test_callee_matches_phone_with_or_without_default_port(tmp_path, registered, called):
+@pytest.mark.parametrize("called_port", [b"", b":5060"])
+def test_callee_matches_phone_with_or_without_default_port(tmp_path, registered, called_port):
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
     binding = Binding(b"sip:101@192.0.2.7" + registered, b"c", 1)
     binding.received = b"192.0.2.9" + registered
     assert commit_bindings(table, b"101@example.com", 0, [binding])
-    places = dict(enumerate(lookup(table, b"101@example.com", "", 0)))
+    targets = dict(enumerate(lookup(table, b"101@example.com", "", 0)))
     for host in (b"192.0.2.7", b"192.0.2.9"):
-        assert is_leg_to_own_phone(Leg(b"b", destination=host + called), places)
-    assert not is_leg_to_own_phone(Leg(b"b", destination=b"192.0.2.8" + called), places)
+        assert is_leg_to_own_phone(Leg(b"b", destination=host + called_port), targets)
+    assert not is_leg_to_own_phone(Leg(b"b", destination=b"192.0.2.8" + called_port), targets)
 
 
 @pytest.mark.parametrize(("silent", "state"), [(False, "open"), (True, "closed")])

@@ -71,23 +71,23 @@ def test_ended_subscription_is_not_revived_by_replication(nodes):
 
 def watchers_of(number, expires):
     """Return enough watchers to fill one record."""
-    made = []
+    watchers = []
     for index in range(MAX_BLF_WATCHERS_PER_RECORD):
         watcher = Binding(b"sip:1@192.0.2.4", b"%d.%d" % (number, index), 1)
         watcher.instance, watcher.reg_id = subscription_id(watcher.call_id, b"t"), 1
         watcher.expires = expires
-        made.append(watcher)
-    return made
+        watchers.append(watcher)
+    return watchers
 
 
-@pytest.mark.parametrize(("seconds", "found"), [(60, False), (-1, True)])
-def test_expired_watchers_do_not_count_against_limit(nodes, seconds, found):
+@pytest.mark.parametrize(("seconds", "expected"), [(60, False), (-1, True)])
+def test_expired_watchers_do_not_count_against_limit(nodes, seconds, expected):
     subscriptions = nodes[0].subscriptions
     keys = subscription_keys(AOR)[: MAX_BLF_WATCHERS_PER_USER // MAX_BLF_WATCHERS_PER_RECORD]
     for number, key in enumerate(keys):
         assert commit_bindings(subscriptions.table, key, 0, watchers_of(number, NOW + seconds))
     one_more = Binding(b"sip:2@192.0.2.4", b"more", 1)
     one_more.instance, one_more.expires = subscription_id(b"more", b"t"), NOW + 60
-    assert subscriptions.save_subscription(AOR, one_more, NOW * 1_000) is found
+    assert subscriptions.save_subscription(AOR, one_more, NOW * 1_000) is expected
     subscriptions.remove_expired(AOR, standalone_expiry_cutoffs(1, NOW + 61))
     assert subscriptions.list_subscriptions(AOR) == []

@@ -40,10 +40,10 @@ def test_partial_and_oversized_messages_are_encoded():
 )
 def test_credentials_are_redacted(lines):
     message = b"REGISTER sip:a SIP/2.0\r\n" + lines.encode() + b"\r\nVia: here\r\n\r\n"
-    shown = redact_secrets(message)
-    assert b"secret" not in shown
-    assert shown.startswith(b"REGISTER sip:a SIP/2.0\r\n")
-    assert shown.endswith(b" left out\r\nVia: here\r\n\r\n")
+    redacted = redact_secrets(message)
+    assert b"secret" not in redacted
+    assert redacted.startswith(b"REGISTER sip:a SIP/2.0\r\n")
+    assert redacted.endswith(b" left out\r\nVia: here\r\n\r\n")
 
 
 def test_push_tokens_are_redacted():
@@ -52,5 +52,5 @@ def test_push_tokens_are_redacted():
 
 
 def test_digest_challenges_are_not_redacted():
-    asked = b'SIP/2.0 401 Unauthorized\r\nWWW-Authenticate: Digest nonce="1"\r\n\r\nauthor'
-    assert redact_secrets(asked) == asked
+    challenge = b'SIP/2.0 401 Unauthorized\r\nWWW-Authenticate: Digest nonce="1"\r\n\r\nauthor'
+    assert redact_secrets(challenge) == challenge

@@ -55,15 +55,15 @@ CREDENTIALS = (
     ],
 )
 def test_anonymous_caller_is_traced_by_identity_headers(line):
-    hidden = message(caller="sip:anonymous@anonymous.invalid")
-    assert selection(caller="4930111").matching_trace_mask(hidden, PHONE) == 0
-    said = hidden.replace(b"Max-Forwards", line.encode() + b"\r\nMax-Forwards")
-    assert selection(caller="4930111").matching_trace_mask(said, PHONE) == 8
-    assert selection(caller="4930111@other.example").matching_trace_mask(said, PHONE) == 0
+    anonymous = message(caller="sip:anonymous@anonymous.invalid")
+    assert selection(caller="4930111").matching_trace_mask(anonymous, PHONE) == 0
+    identified = anonymous.replace(b"Max-Forwards", line.encode() + b"\r\nMax-Forwards")
+    assert selection(caller="4930111").matching_trace_mask(identified, PHONE) == 8
+    assert selection(caller="4930111@other.example").matching_trace_mask(identified, PHONE) == 0
 
 
 @pytest.mark.parametrize(
-    ("filters", "wanted"),
+    ("filters", "is_traced"),
     [
         ({}, True),
         ({"caller": "4930111"}, True),
@@ -80,8 +80,8 @@ def test_anonymous_caller_is_traced_by_identity_headers(line):
         ({"ip": "192.0.2.1", "caller": "4930111", "callee": "4930333"}, False),
     ],
 )
-def test_message_is_traced_if_all_filters_match(filters, wanted):
-    assert selection(**filters).matching_trace_mask(message(), PHONE) == (8 if wanted else 0)
+def test_message_is_traced_if_all_filters_match(filters, is_traced):
+    assert selection(**filters).matching_trace_mask(message(), PHONE) == (8 if is_traced else 0)
 
 
 def test_ip_filter_ignores_address_notation():
@@ -118,8 +118,8 @@ def test_keepalives_sharing_a_call_id_are_matched_individually():
 def test_unparsable_message_matches_no_filter():
     assert selection(ip="192.0.2.1").matching_trace_mask(b"INVITE what is this", PHONE) == 0
     assert selection().matching_trace_mask(b"INVITE what is this", PHONE) == 8
-    odd = message(caller="sip:4930111@[::1", call="odd")
-    assert selection(caller="4930111").matching_trace_mask(odd, PHONE) == 0
+    unparsable = message(caller="sip:4930111@[::1", call="odd")
+    assert selection(caller="4930111").matching_trace_mask(unparsable, PHONE) == 0
 
 
 def test_traced_calls_are_limited_and_survive_a_trace_change():
@@ -129,11 +129,11 @@ def test_traced_calls_are_limited_and_survive_a_trace_change():
     for call in ("last", "one-more"):
         traced.matching_trace_mask(message(call=call), PHONE)
     assert len(traced.trace_mask_by_call_id_hash) == MAX_TRACED_CALLS
-    found = [
+    masks = [
         traced.matching_trace_mask(message(call=call), CARRIER)
         for call in ("oldest", "last", "one-more")
     ]
-    assert found == [0, 8, 8]
+    assert masks == [0, 8, 8]
     trace_selector, ended = (
         selection(ip="192.0.2.1"),
         TraceSelector([Trace(4, "two", "", 1, ip="192.0.2.1")]),

@@ -58,18 +58,18 @@ class Bench:
             self.sent_at.append(self.now)
         self.layer.outbox = []
 
-    def advance_to(self, moment: float) -> list[float]:
-        """Advance the clock to `moment` and return the times at which messages were sent."""
+    def advance_to(self, seconds: float) -> list[float]:
+        """Advance the clock to `seconds` and return the times at which messages were sent."""
         self.record_sent()
         self.sent_at.clear()
         while True:
             deadline = self.layer.timers.next_deadline()
-            if deadline is None or deadline > moment:
+            if deadline is None or deadline > seconds:
                 break
             self.now = deadline
             self.layer.timers.fire_due(deadline)
             self.record_sent()
-        self.now = moment
+        self.now = seconds
         return self.sent_at
 
     def call(self, method: str = "INVITE") -> Transaction:
@@ -151,8 +151,8 @@ def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     bench.receive(response_message(486))
     assert client.state == TransactionState.COMPLETED
     assert bench.user.releases == 1
-    for moment in (1, 20, 31.9):
-        bench.advance_to(moment)
+    for seconds in (1, 20, 31.9):
+        bench.advance_to(seconds)
         assert bench.receive(response_message(486)) == MatchResult.ABSORBED_BY_TRANSACTION
     assert bench.advance_to(31.99) == []
     acks = [data for data in bench.sent if data.startswith(b"ACK ")]
@@ -172,8 +172,8 @@ def test_timer_m_lets_every_2xx_through(rings):
     for _ in range(rings):
         bench.receive(response_message(180))
     bench.user.events.clear()
-    for moment in (0, 3, 31.9):
-        bench.advance_to(moment)
+    for seconds in (0, 3, 31.9):
+        bench.advance_to(seconds)
         bench.receive(response_message(200))
     assert client.state == TransactionState.ACCEPTED
     assert bench.user.events == [("200", 0.0), ("200", 3.0), ("200", 31.9)]
@@ -191,7 +191,13 @@ def test_timer_e_is_capped_at_t2_and_timer_f_ends_it():
     assert bench.advance_to(100) == TIMER_E_TIMES
     assert bench.user.events[-1] == ("timeout", 32.0)
     assert bench.user.events[0] == ("lagging", 3.5)  # RFC 4320 §4.1
-    assert nonzero_counters(bench) == {7: 1, 8: 1, 9: 1, 10: len(TIMER_E_TIMES) - 3, TransactionStat.CLIENT_TIMEOUTS: 1}
+    assert nonzero_counters(bench) == {
+        7: 1,
+        8: 1,
+        9: 1,
+        10: len(TIMER_E_TIMES) - 3,
+        TransactionStat.CLIENT_TIMEOUTS: 1,
+    }
     assert bench.empty
     assert len(bench.layer.timers) == 0
 
@@ -204,7 +210,7 @@ def test_timer_e_in_proceeding_is_t2():
     assert bench.advance_to(100) == [1.5, 5.5, 9.5, 13.5, 17.5, 21.5, 25.5, 29.5]
     assert ("timeout", 32.0) in bench.user.events
     assert ("lagging", 5.5) in bench.user.events
-    assert min(now for note, now in bench.user.events if note == "lagging") >= 3.5
+    assert min(now for event, now in bench.user.events if event == "lagging") >= 3.5
 
 
 def test_every_timer_follows_its_setting():
@@ -344,12 +350,12 @@ def test_timer_j_resends_the_last_response(status, rings):
         bench.receive(request("MESSAGE"))
     bench.respond(status, "MESSAGE")
     assert not bench.respond(200, "MESSAGE")
-    for moment in (1, 31.9):
-        bench.advance_to(moment)
+    for seconds in (1, 31.9):
+        bench.advance_to(seconds)
         bench.receive(request("MESSAGE"))
     bench.record_sent()
-    said = [response_message(each, "MESSAGE").data for each in (100, status)]
-    assert bench.sent == said[:1] * 2 * rings + said[1:] * 3
+    expected = [response_message(each, "MESSAGE").data for each in (100, status)]
+    assert bench.sent == expected[:1] * 2 * rings + expected[1:] * 3
     assert nonzero_counters(bench) == {TransactionStat.SENT_BY_STATUS_CLASS + status // 100: 1}, (
         "no timer has retransmitted the response"
     )
@@ -382,21 +388,21 @@ def test_nothing_is_retransmitted_over_tcp(method):
     assert len(bench.sent) == 2
     assert bench.advance_to(100) == []
     assert bench.empty
-    lags = [now for what, now in bench.user.events if what == "lagging"]
+    lags = [now for event, now in bench.user.events if event == "lagging"]
     assert lags == ([] if method == "INVITE" else TIMER_E_TIMES[2:]), (
         "RFC 4320: the transaction user must learn of the delay"
     )
 
 
 def test_response_to_the_worker_itself_bypasses_the_socket():
-    bench, home = Bench(), []
-    bench.layer.on_response_to_local_request = home.append
+    bench, looped_back = Bench(), []
+    bench.layer.on_response_to_local_request = looped_back.append
     bench.server = bench.layer.create_server_transaction(
         request(), CALLER, LOCAL_REQUEST_LISTENER_ID, bench.user
     )
     bench.respond(180)
     bench.layer.send_stateless(b"200", CALLER, LOCAL_REQUEST_LISTENER_ID)
-    assert home == [response_message(180).data, b"200"]
+    assert looped_back == [response_message(180).data, b"200"]
     assert bench.layer.outbox == []
 
 
@@ -429,20 +435,20 @@ def test_transaction_abandoned_when_lagging_sends_nothing_more():
 
 
 @pytest.mark.parametrize(
-    ("method", "heard", "told"),
+    ("method", "status", "events"),
     [
         *(("INVITE", 0, ["transport"]), ("MESSAGE", 0, ["transport"])),
         *(("MESSAGE", 100, ["100", "transport"]), ("INVITE", 486, ["486"])),
     ],
 )
-def test_a_transport_failure_is_reported_once(method, heard, told):
+def test_a_transport_failure_is_reported_once(method, status, events):
     bench = Bench()
     client = bench.call(method)
-    if heard:
-        bench.receive(response_message(heard, method))
+    if status:
+        bench.receive(response_message(status, method))
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
-    assert bench.user.events == [(each, 0.0) for each in told]
+    assert bench.user.events == [(each, 0.0) for each in events]
     assert nonzero_counters(bench) == {}, "a transport error is not counted as a timeout"
     assert bench.empty
     assert bench.advance_to(100) == []

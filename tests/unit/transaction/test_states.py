@@ -73,71 +73,71 @@ def test_without_an_rfc_3261_branch_the_whole_request_is_the_key(via):
 
 
 def test_latest_entry_for_a_key_is_found_and_entries_are_removed_singly():
-    known = TransactionTable(16)
+    table = TransactionTable(16)
     one, other = TransactionEntry(), TransactionEntry()
-    known.add("BYE", b"a", one)
-    known.add("BYE", b"a", other)
-    assert known.find("BYE", b"a") is other
-    assert known.find("INVITE", b"a") is None
-    assert known.find("BYE", b"b") is None
-    known.remove(other)
-    assert known.list_by_method("BYE") == known.all_entries() == [one]
-    assert known.list_by_method("INVITE") == []
-    known.remove(other)  # already removed
-    known.remove(one)
-    assert known.find("BYE", b"a") is None
-    assert len(known) == 0
+    table.add("BYE", b"a", one)
+    table.add("BYE", b"a", other)
+    assert table.find("BYE", b"a") is other
+    assert table.find("INVITE", b"a") is None
+    assert table.find("BYE", b"b") is None
+    table.remove(other)
+    assert table.list_by_method("BYE") == table.all_entries() == [one]
+    assert table.list_by_method("INVITE") == []
+    table.remove(other)  # already removed
+    table.remove(one)
+    assert table.find("BYE", b"a") is None
+    assert len(table) == 0
 
 
 @given(st.lists(st.tuples(st.sampled_from(("INVITE", "BYE")), st.integers(0, 300)), max_size=400))
 def test_crowded_table_behaves_like_a_dict(steps):
-    known = TransactionTable(0)
-    there: dict[tuple[str, bytes], TransactionEntry] = {}
+    table = TransactionTable(0)
+    model: dict[tuple[str, bytes], TransactionEntry] = {}
     for method, number in steps:
         key = b"%d" % number
-        found = there.pop((method, key), None)
-        assert known.find(method, key) is found
-        if found is not None:
-            known.remove(found)
+        removed = model.pop((method, key), None)
+        assert table.find(method, key) is removed
+        if removed is not None:
+            table.remove(removed)
         else:
-            there[method, key] = one = TransactionEntry()
-            known.add(method, key, one)
-    assert len(known) == len(there)
-    assert set(map(id, known.all_entries())) == set(map(id, there.values()))
+            model[method, key] = one = TransactionEntry()
+            table.add(method, key, one)
+    assert len(table) == len(model)
+    assert set(map(id, table.all_entries())) == set(map(id, model.values()))
 
 
 def test_own_branches_are_found_and_spread_evenly():
     signer = Signer(b"a secret of the cluster")
-    known = TransactionTable(4_000, is_keyed_by_own_via_branch=True)
+    table = TransactionTable(4_000, is_keyed_by_own_via_branch=True)
     sent = {}
     for number in range(1_000):
         message = request(f"192.0.2.1:5060;branch=z9hG4bK{number}")
         branch = signer.make_via_branch(message, b"192.0.2.1", 1, 2)
         sent[branch] = TransactionEntry()
-        known.add("INVITE", branch, sent[branch])
+        table.add("INVITE", branch, sent[branch])
     for branch, one in sent.items():
-        assert known.find("INVITE", branch) is one
-        assert known.find("INVITE", branch[:-1] + b"x") is None
+        assert table.find("INVITE", branch) is one
+        assert table.find("INVITE", branch[:-1] + b"x") is None
     # As many of the 2,048 or more buckets are used as a random hash would use.
-    assert len({known.hash_key(branch) & 2_047 for branch in sent}) > 700
+    assert len({table.hash_key(branch) & 2_047 for branch in sent}) > 700
     short = TransactionEntry()
-    known.add("CANCEL", b"z9hG4bK1", short)
-    assert known.find("CANCEL", b"z9hG4bK1") is short
+    table.add("CANCEL", b"z9hG4bK1", short)
+    assert table.find("CANCEL", b"z9hG4bK1") is short
 
 
 def test_removal_from_the_middle_of_a_chain_keeps_the_other_entries():
-    known, ones = TransactionTable(16), [TransactionEntry() for _ in range(5)]
+    table, ones = TransactionTable(16), [TransactionEntry() for _ in range(5)]
     for one in ones:
-        known.add("BYE", b"a", one)
-    known.remove(ones[1])
-    assert known.all_entries() == [ones[4], ones[3], ones[2], ones[0]]
+        table.add("BYE", b"a", one)
+    table.remove(ones[1])
+    assert table.all_entries() == [ones[4], ones[3], ones[2], ones[0]]
 
 
 def test_foreign_keys_are_hashed_over_all_their_bytes():
     """Otherwise a sender could force all entries into one chain."""
-    known = TransactionTable(16)
+    table = TransactionTable(16)
     keys = [b"%0*d" % (OWN_VIA_BRANCH_BYTES, number) for number in range(99)]
-    assert len({known.hash_key(key) for key in keys}) > 1
+    assert len({table.hash_key(key) for key in keys}) > 1
 
 
 # -- Timers fire on time, in order, and only once -------------------------------------------------
@@ -175,20 +175,20 @@ def test_the_base_values_are_those_of_table_4():
 
 
 def test_a_timer_fires_once_at_its_deadline_and_not_before():
-    timers, bell = Timers(), RecordingTarget()
-    timers.start(100.0, 0.5, bell, 7)
+    timers, target = Timers(), RecordingTarget()
+    timers.start(100.0, 0.5, target, 7)
     assert timers.next_deadline() == 100.5
     assert timers.fire_due(100.4999) == 0
     assert timers.fire_due(100.5) == 1
     assert timers.fire_due(200.0) == 0
-    assert bell.firings == [(7, 100.5)]
+    assert target.firings == [(7, 100.5)]
     assert timers.next_deadline() is None
 
 
 def test_a_timer_started_by_a_timer_waits_its_own_time():
     timers = Timers()
-    bell = RestartingTarget(timers, 2)
-    timers.start(0.0, 0.5, bell, 1)
+    target = RestartingTarget(timers, 2)
+    timers.start(0.0, 0.5, target, 1)
     assert timers.fire_due(10.0) == 1  # a late iteration delays the timers that it starts
     assert timers.next_deadline() == 10.5
     assert timers.fire_due(10.5) == 1
@@ -206,17 +206,17 @@ def test_a_timer_started_by_a_timer_waits_its_own_time():
     st.lists(st.floats(0, 200), max_size=10),
 )
 def test_every_started_timer_fires_by_its_deadline(starts, looks):
-    timers, bell = Timers(), RecordingTarget()
+    timers, target = Timers(), RecordingTarget()
     starts.sort()
     for number, (now, duration) in enumerate(starts):
-        timers.start(now, duration, bell, number)
+        timers.start(now, duration, target, number)
     deadlines = [now + duration for now, duration in starts]
     assert timers.next_deadline() == min(deadlines, default=None)
     for now in [*sorted(looks), 1000.0]:
         timers.fire_due(now)
-        fired = {number for number, _ in bell.firings}
+        fired = {number for number, _ in target.firings}
         assert fired == {number for number, deadline in enumerate(deadlines) if deadline <= now}
-    assert len(bell.firings) == len(starts)
+    assert len(target.firings) == len(starts)
     assert len(timers) == 0
 
 
@@ -230,15 +230,15 @@ class RaisingTarget(RecordingTarget):
 
 def test_failing_timer_does_not_affect_others_with_the_same_deadline():
     timers, before, broken, after = Timers(), RecordingTarget(), RaisingTarget(), RecordingTarget()
-    for bell in (before, broken, after):
-        timers.start(0.0, 0.5, bell, 1)
+    for target in (before, broken, after):
+        timers.start(0.0, 0.5, target, 1)
     assert len(timers) == 3
     with pytest.raises(RuntimeError):
         timers.fire_due(1.0)
     assert len(timers) == 1
     assert timers.fire_due(1.0) == 1
     assert len(timers) == 0
-    assert [len(bell.firings) for bell in (before, broken, after)] == [1, 1, 1]
+    assert [len(target.firings) for target in (before, broken, after)] == [1, 1, 1]
 
 
 def test_timers_still_work_after_the_last_one_failed():
@@ -254,17 +254,17 @@ def test_timers_still_work_after_the_last_one_failed():
 
 
 def test_fired_timers_release_their_target():
-    timers, bell = Timers(), RecordingTarget()
-    holders = sys.getrefcount(bell)
+    timers, target = Timers(), RecordingTarget()
+    holders = sys.getrefcount(target)
     for _ in range(3):
-        timers.start(0.0, 0.5, bell, 1)
+        timers.start(0.0, 0.5, target, 1)
     assert timers.fire_due(1.0) == 3
-    assert sys.getrefcount(bell) == holders
+    assert sys.getrefcount(target) == holders
 
 
 def test_many_timers_with_one_deadline_all_fire():
-    timers, bell = Timers(), RecordingTarget()
+    timers, target = Timers(), RecordingTarget()
     for number in range(1_000):
-        timers.start(0.0, 1.0, bell, number)
+        timers.start(0.0, 1.0, target, number)
     assert timers.fire_due(1.0) == 1_000
-    assert bell.firings == [(number, 1.0) for number in range(1_000)]
+    assert target.firings == [(number, 1.0) for number in range(1_000)]

@@ -56,12 +56,12 @@ def config(tmp_path: Path) -> Config:
 @pytest.fixture
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     """Return a list that gets one entry per heartbeat that a child sends during long work."""
-    made: list[None] = []
+    beats: list[None] = []
     pause = ChildProcessContext.heartbeat_and_yield
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat_and_yield", lambda child: made.append(pause(child))
+        ChildProcessContext, "heartbeat_and_yield", lambda child: beats.append(pause(child))
     )
-    return made
+    return beats
 
 
 @pytest.fixture(autouse=True)

@@ -19,8 +19,8 @@ from workers.settings.sections import Config
 
 def findings(path, config=None):
     """Return the lint errors and warnings, each as "line: message"."""
-    found = lint_script(compile_script(path), load_policy(path), path, config, True)
-    return [each.removeprefix(f"{path}:") for each in found]
+    reported = lint_script(compile_script(path), load_policy(path), path, config, True)
+    return [each.removeprefix(f"{path}:") for each in reported]
 
 
 def test_reference_policy_has_no_findings(tmp_path):
@@ -48,8 +48,8 @@ def test_reference_policy_has_no_findings(tmp_path):
     ],
 )
 def test_mistake_is_reported_with_its_line(tmp_path, statement, message):
-    found = findings(write_policy(tmp_path, invite_handler(statement)), Config())
-    assert [each for each in found if each.startswith("4: ") and message in each], found
+    reported = findings(write_policy(tmp_path, invite_handler(statement)), Config())
+    assert [each for each in reported if each.startswith("4: ") and message in each], reported
 
 
 def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
@@ -63,8 +63,8 @@ def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
         def third(a: sipherd.Request):
             a.pipe("x")
     """
-    found = findings(write_policy(tmp_path, textwrap.dedent(source) + invite_handler("pass")))
-    assert [each[:2] for each in found if "has no attribute" in each] == ["4:", "7:", "9:"]
+    reported = findings(write_policy(tmp_path, textwrap.dedent(source) + invite_handler("pass")))
+    assert [each[:2] for each in reported if "has no attribute" in each] == ["4:", "7:", "9:"]
 
 
 @pytest.mark.parametrize(

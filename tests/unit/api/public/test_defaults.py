@@ -108,12 +108,12 @@ def test_bye_and_options_ping_run_no_python_code(tmp_path):
     _, answer = answered_call(kit)
     interpreted = []
 
-    def note(frame, event, _):
+    def record_call(frame, event, _):
         name = frame.f_globals["__name__"]
         if event == "call" and name.startswith(("proxy.api.public", "sipherd_routing")):
             interpreted.append(frame.f_code.co_qualname)
 
-    sys.setprofile(note)
+    sys.setprofile(record_call)
     try:
         sent = kit.follow_up(answer, "BYE") + kit.request("OPTIONS", "sip:example.com")
     finally:

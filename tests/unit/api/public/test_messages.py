@@ -137,8 +137,8 @@ def test_sdp_edits_change_only_the_sdp(tmp_path, edit, result, forwarded, is_mul
 def test_sdp_reads_see_earlier_edits(tmp_path):
     edits = "request.sdp.disable_media('video')\nrequest.sdp.keep_codecs('PCMU', 'PCMA')"
     expression = "(request.sdp.has_video, request.sdp.streams[0].codecs, b'opus' in request.body)"
-    found = evaluate(tmp_path, expression, edits, headers=SDP_TYPE, body=OFFER)
-    assert found == (False, ["PCMA", "PCMU", "TELEPHONE-EVENT"], False)
+    values = evaluate(tmp_path, expression, edits, headers=SDP_TYPE, body=OFFER)
+    assert values == (False, ["PCMA", "PCMU", "TELEPHONE-EVENT"], False)
     assert evaluate(tmp_path, "(bool(request.sdp), request.sdp.keep_codecs('x'))") == (False, True)
 
 

@@ -38,8 +38,8 @@ def groups() -> AddressGroups:
     return address_groups
 
 
-def info(groups: AddressGroups, *asked: object) -> str | None:
-    entry = groups.find_matching_entry(*asked)  # type: ignore[arg-type]
+def info(groups: AddressGroups, *options: object) -> str | None:
+    entry = groups.find_matching_entry(*options)  # type: ignore[arg-type]
     return None if entry is None else entry.context_info
 
 
@@ -131,7 +131,7 @@ def test_check_address(groups):
 
 
 @pytest.mark.parametrize(
-    ("ip", "mask", "shown"),
+    ("ip", "mask", "expected"),
     [
         (b"10.2.0.0/24", b"32", ("10.2.0.0", 24)),  # 32 is the column's default
         (b"10.2.0.7/32", b"32", ("10.2.0.7", 32)),
@@ -143,10 +143,10 @@ def test_check_address(groups):
         (b"::ffff:10.2.0.0/120", b"32", ("::ffff:10.2.0.0", 24)),
     ],
 )
-def test_cidr_notation_in_ip_column(ip, mask, shown):
+def test_cidr_notation_in_ip_column(ip, mask, expected):
     address_groups = AddressGroups()
     address_groups.replace_entries([[b"1", ip, mask, b"0", b"any", None, None]])
-    assert [(each.ip, each.mask) for each in address_groups.entries] == [shown]
+    assert [(each.ip, each.mask) for each in address_groups.entries] == [expected]
 
 
 @pytest.mark.parametrize(
@@ -194,15 +194,15 @@ def test_get_source_group(groups):
 
 
 def test_source_group_and_check_source_address_in_policy(tmp_path):
-    here = world(tmp_path)
-    asked = Request(here.worker, request(), CALLER, 0)
-    assert asked.source_group == -1
-    assert asked.check_source_address(0) is None
-    here.worker.features[AddressGroups].replace_entries(
+    node = world(tmp_path)
+    received = Request(node.worker, request(), CALLER, 0)
+    assert received.source_group == -1
+    assert received.check_source_address(0) is None
+    node.worker.features[AddressGroups].replace_entries(
         [[b"8", CALLER.host, b"32", b"0", b"udp", None, b"trunk"]]
     )
-    assert asked.source_group == 8
-    entry = asked.check_source_address(8)
+    assert received.source_group == 8
+    entry = received.check_source_address(8)
     assert entry is not None
     assert entry.context_info == "trunk"
-    assert asked.check_source_address(9) is None
+    assert received.check_source_address(9) is None

@@ -82,18 +82,18 @@ def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> 
 
 
 def test_unknown_user_and_wrong_password_are_indistinguishable(here: AuthWorld) -> None:
-    told, worked = [], []
+    observed, worked = [], []
     for user in (b"alice", b"nobody"):
         phone = Phone(here, user, b"guess")
         phone.call_id = b"same"
         challenge = phone.request_challenges()[0]
         phone.send(headers=phone.authorization(challenge, nc=1))  # now both are cached
         before = here.auth.verifier.secret_hash_count
-        answer = phone.send(headers=phone.authorization(challenge, nc=2))[0]
+        response = phone.send(headers=phone.authorization(challenge, nc=2))[0]
         worked.append(here.auth.verifier.secret_hash_count - before)
-        told.append((answer.status, [c._replace(nonce=b"") for c in challenges(answer)]))
-    assert told[0] == told[1]
-    assert told[0][0] == 401
+        observed.append((response.status, [c._replace(nonce=b"") for c in challenges(response)]))
+    assert observed[0] == observed[1]
+    assert observed[0][0] == 401
     assert worked[0] == worked[1] == 1
     assert here.count("sipherd:auth_wrong") == 4
 
@@ -126,8 +126,10 @@ def test_password_guessing_causes_limited_database_queries(here: AuthWorld, alic
 
 
 def test_failed_authentication_is_logged(here: AuthWorld) -> None:
-    noted: list[str] = []
-    here.worker.features[PolicyServices].bans = SimpleNamespace(count_wrong_password=noted.append)
+    reported: list[str] = []
+    here.worker.features[PolicyServices].bans = SimpleNamespace(
+        count_wrong_password=reported.append
+    )
     for user in (b"alice", b"Nobody"):
         assert Phone(here, user, b"guess").register() == 401
     guesser = Phone(here, b"alice", b"guess")
@@ -136,15 +138,15 @@ def test_failed_authentication_is_logged(here: AuthWorld) -> None:
         guesser.request_challenges()[0], username=b'"alice@else.example"'
     )
     assert guesser.send(headers=elsewhere)[0].status == 401
-    told = [fields for _, event, fields in here.log.events if event == "login refused"]
-    who = {"source": PHONE.host, "realm": b"example.com"}
-    assert told == [
-        {**who, "user": b"alice", "reason": "wrong password"},
-        {**who, "user": b"Nobody", "reason": "no such user"},
-        {**who, "user": b"alice@else.example", "reason": "no such user"},
+    logged = [fields for _, event, fields in here.log.events if event == "login refused"]
+    context = {"source": PHONE.host, "realm": b"example.com"}
+    assert logged == [
+        {**context, "user": b"alice", "reason": "wrong password"},
+        {**context, "user": b"Nobody", "reason": "no such user"},
+        {**context, "user": b"alice@else.example", "reason": "no such user"},
     ]
     assert here.count("sipherd:refusals_password") == 3
-    assert noted == 3 * [PHONE.host.decode()], "failures count towards a ban"
+    assert reported == 3 * [PHONE.host.decode()], "failures count towards a ban"
 
 
 def test_forbidden_relay_attempt_is_logged(here: AuthWorld) -> None:
@@ -242,9 +244,9 @@ def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -
         here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
         here.start_worker()
         if used:
-            (answer,) = alice.send(headers=alice.authorization(used[0], nc=2))
-            assert answer.status == 401
-            assert all(challenge.stale for challenge in challenges(answer))
+            (response,) = alice.send(headers=alice.authorization(used[0], nc=2))
+            assert response.status == 401
+            assert all(challenge.stale for challenge in challenges(response))
         used = alice.request_challenges()
         assert alice.send(headers=alice.authorization(used[0]))[0].status == 200
 
@@ -262,9 +264,9 @@ def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
 def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
     challenge = alice.request_challenges()[0]
     here.wait(301)
-    (answer,) = alice.send(headers=alice.authorization(challenge))
-    assert answer.status == 401
-    renewed = challenges(answer)
+    (response,) = alice.send(headers=alice.authorization(challenge))
+    assert response.status == 401
+    renewed = challenges(response)
     assert all(each.stale for each in renewed)
     assert alice.send(headers=alice.authorization(renewed[0]))[0].status == 200
     assert here.count("sipherd:auth_stale") == 1
@@ -273,8 +275,11 @@ def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
 def test_forged_nonce_gets_new_challenge(here: AuthWorld, alice: Phone) -> None:
     challenge = alice.request_challenges()[0]
     for forged in (b"f" + challenge.nonce[1:], challenge.nonce[:-1], b""):
-        (answer,) = alice.send(headers=alice.authorization(challenge._replace(nonce=forged)))
-        assert (answer.status, [each.stale for each in challenges(answer)]) == (401, [False] * 2)
+        (response,) = alice.send(headers=alice.authorization(challenge._replace(nonce=forged)))
+        assert (response.status, [each.stale for each in challenges(response)]) == (
+            401,
+            [False] * 2,
+        )
     assert here.database.queries == []  # no database query without a valid nonce
 
 
@@ -334,8 +339,8 @@ def test_digest_uri_mismatch_is_accepted_without_check_uri(tmp_path: Path) -> No
 @pytest.mark.parametrize("to", [BOB, b"sip:anonymous@example.com"])
 def test_register_for_another_users_aor_gets_403(here: AuthWorld, alice: Phone, to: bytes) -> None:
     line = alice.authorization(alice.request_challenges()[0])
-    (answer,) = alice.send(headers=line, to=to)
-    assert (answer.status, answer.reason) == (403, b"Forbidden auth ID")
+    (response,) = alice.send(headers=line, to=to)
+    assert (response.status, response.reason) == (403, b"Forbidden auth ID")
     assert here.location.count == 0
     assert here.count("sipherd:auth_not_owner") == 1
 
@@ -343,8 +348,8 @@ def test_register_for_another_users_aor_gets_403(here: AuthWorld, alice: Phone, 
 def test_register_for_foreign_domain_gets_404_without_challenge(
     here: AuthWorld, alice: Phone
 ) -> None:
-    (answer,) = alice.send(uri=b"sip:example.org", to=b"sip:alice@example.org")
-    assert (answer.status, answer.reason) == (404, b"Not Found")
+    (response,) = alice.send(uri=b"sip:example.org", to=b"sip:alice@example.org")
+    assert (response.status, response.reason) == (404, b"Not Found")
     assert here.count("sipherd:auth_challenges") == 0
 
 
@@ -359,9 +364,9 @@ def test_user_may_register_own_aliases_and_uris(here: AuthWorld, alice: Phone) -
         assert messages[-1].status == (403 if name in (b"bob", b"smith") else 200)
     assert here.location.count == 2
     here.wait(4)
-    asked = len(here.database.queries)
+    query_count = len(here.database.queries)
     assert alice.send(headers=alice.authorization(challenge, nc=9), to=b"sip:sales@example.com")
-    assert len(here.database.queries) == asked, "alias results are cached for longer"
+    assert len(here.database.queries) == query_count, "alias results are cached for longer"
 
 
 def test_digest_username_may_include_domain(here: AuthWorld, alice: Phone) -> None:
@@ -422,8 +427,8 @@ def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: P
 
 
 def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: AuthWorld) -> None:
-    stranger = Phone(here, b"zoe", b"")
-    messages = stranger.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
+    outsider = Phone(here, b"zoe", b"")
+    messages = outsider.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
     assert messages[-1].status == 404
 
 
@@ -498,7 +503,7 @@ def test_sql_injection_in_username_is_bound_as_value_or_rejected(
         mallory = Phone(here, b"alice", b"x")
         line = mallory.authorization(challenge, username=b'"' + name + b'"')
         messages = alice.send(headers=line)
-        assert [answer.status for answer in messages] in ([400], [401])
+        assert [response.status for response in messages] in ([400], [401])
         if here.database.queries:
             assert here.database.queries[-1][1][0] == name
             name.decode()
@@ -525,26 +530,26 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
     own = compute_all_ha1s(b"bob", b"example.com", b"builder")[0]
     here.database.columns[b"bob"] = [own, b"not a hash", None]
     bob = Phone(here, b"bob", b"builder")
-    (answer,) = bob.send(headers=bob.authorization(bob.request_challenges()[0]))
+    (response,) = bob.send(headers=bob.authorization(bob.request_challenges()[0]))
     assert here.count("sipherd:auth_no_hash") == 1
     assert "login refused" not in [event for _, event, _ in here.log.events], (
         "a missing hash is not logged as a wrong password"
     )
-    (weaker,) = challenges(answer)  # the user may have the other hash
+    (weaker,) = challenges(response)  # the user may have the other hash
     assert (weaker.algorithm, weaker.stale) == (b"MD5", True)
     assert bob.send(headers=bob.authorization(weaker))[0].status == 200
     carol = Phone(here, b"carol", b"nobody")  # an unknown user gets the same response
-    (answer,) = carol.send(headers=carol.authorization(carol.request_challenges()[0]))
-    assert [each._replace(nonce=weaker.nonce) for each in challenges(answer)] == [weaker]
-    (answer,) = carol.send(headers=carol.authorization(challenges(answer)[0]))
-    assert [each.stale for each in challenges(answer)] == [False, False]
+    (response,) = carol.send(headers=carol.authorization(carol.request_challenges()[0]))
+    assert [each._replace(nonce=weaker.nonce) for each in challenges(response)] == [weaker]
+    (response,) = carol.send(headers=carol.authorization(challenges(response)[0]))
+    assert [each.stale for each in challenges(response)] == [False, False]
     assert here.count("sipherd:auth_no_hash") == 1, (
         "an unknown user does not count as a missing hash"
     )
     here.wait(4)
-    asked = len(here.database.queries)
+    query_count = len(here.database.queries)
     assert bob.register() == 401
-    assert len(here.database.queries) == asked, (
+    assert len(here.database.queries) == query_count, (
         "the cache knows that the user has only the other hash"
     )
 
@@ -602,15 +607,15 @@ def test_cached_users_authenticate_while_database_is_down(
     here.wait(4)
     bob = Phone(here, b"bob", b"builder")
     challenge = bob.request_challenges()[0]
-    (answer,) = bob.send(headers=bob.authorization(challenge))
-    assert answer.status == 503
-    assert answer.named(b"Retry-After") == [b"5"]
+    (response,) = bob.send(headers=bob.authorization(challenge))
+    assert response.status == 503
+    assert response.named(b"Retry-After") == [b"5"]
     assert here.count("sipherd:auth_unavailable") == 1
     assert here.count("sipherd:refusals_database") == 1
-    asked = len(here.database.queries)
+    query_count = len(here.database.queries)
     assert bob.send(headers=bob.authorization(challenge, nc=2))[0].status == 503
     assert alice.register() == 200
-    assert len(here.database.queries) == asked  # no new query during the backoff
+    assert len(here.database.queries) == query_count  # no new query during the backoff
     here.database.is_down = False
     here.wait(3)
     assert bob.send(headers=bob.authorization(challenge, nc=3))[0].status == 200
@@ -641,8 +646,8 @@ def test_password_change_is_noticed_by_cache_refresh(here: AuthWorld, alice: Pho
 
 def test_challenge_amplification_is_limited(here: AuthWorld, alice: Phone) -> None:
     request = alice.build_request(b"REGISTER")
-    (answer,) = here.deliver(request, PHONE)
-    assert len(answer.data) <= 1.8 * len(request)
+    (response,) = here.deliver(request, PHONE)
+    assert len(response.data) <= 1.8 * len(request)
 
 
 # -- Other policy API calls -----------------------------------------------------------------------
@@ -661,9 +666,9 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
     here.database.failing_users = {b"eve"}
     for number, user in enumerate((b"s%61les", b"bob", b"eve")):
         zoe.call_id = b"call-%d" % number
-        (answer,) = zoe.send(b"OPTIONS", uri=b"sip:%b@example.com" % user)
-        assert answer.status == 401
-        assert {challenge.realm for challenge in challenges(answer)} == {b"elsewhere"}
+        (response,) = zoe.send(b"OPTIONS", uri=b"sip:%b@example.com" % user)
+        assert response.status == 401
+        assert {challenge.realm for challenge in challenges(response)} == {b"elsewhere"}
     others = [(False, b"sip:%b@example.com" % name) for name in (b"bob", b"eve")]
     assert seen == [(True, b"sip:A%20lice@example.com"), *others]
     for uri in (b"sip:example.com", b"tel:+4930"):
@@ -702,8 +707,8 @@ def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, a
     here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
     here.auth.set_available_hashes(hashes)
     guesser = Phone(here, b"alice", b"guess")
-    (answer,) = guesser.send(headers=guesser.authorization(guesser.request_challenges()[1]))
-    assert [(challenge.algorithm, challenge.stale) for challenge in challenges(answer)] == again
+    (response,) = guesser.send(headers=guesser.authorization(guesser.request_challenges()[1]))
+    assert [(challenge.algorithm, challenge.stale) for challenge in challenges(response)] == again
 
 
 def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
@@ -741,9 +746,9 @@ def test_failed_identity_lookup_gets_503(
     assert alice.register() == 200
     here.database.failing_users = {failing_user}
     line = alice.authorization(alice.request_challenges(to=b"sip:sales@example.com")[0])
-    (answer,) = alice.send(headers=line, to=b"sip:sales@example.com")
-    assert answer.status == 503, "not 403, after which a phone stops retrying"
-    assert answer.named(b"Retry-After") == [b"5"]
+    (response,) = alice.send(headers=line, to=b"sip:sales@example.com")
+    assert response.status == 503, "not 403, after which a phone stops retrying"
+    assert response.named(b"Retry-After") == [b"5"]
     assert here.count("sipherd:auth_unavailable") == 1
     assert (here.count("sipherd:auth_accepted"), here.location.count) == (1, 1), (
         "only the first REGISTER was accepted"
@@ -756,8 +761,8 @@ def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None
     alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
     lines = [each.authorization(each.request_challenges()[0]) for each in (alice, bob)]
     assert alice.send(headers=lines[0]) == []
-    (answer,) = bob.send(headers=lines[1])
-    assert (answer.status, answer.named(b"Retry-After")) == (503, [b"5"])
+    (response,) = bob.send(headers=lines[1])
+    assert (response.status, response.named(b"Retry-After")) == (503, [b"5"])
     here.database.complete_queries()
     assert [each.message.status for each in here.collect()] == [200]
 
@@ -819,11 +824,11 @@ def test_p_preferred_identity_does_not_authorize_another_users_from(
     here: AuthWorld, alice: Phone
 ) -> None:
     """The callee sees From, so another header identifies the caller only if From is anonymous."""
-    said = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
+    header = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
     call = {"uri": b"sip:x@example.org", "sender": BOB}
-    challenge = alice.request_challenges(INVITE, headers=said, **call)[0]
+    challenge = alice.request_challenges(INVITE, headers=header, **call)[0]
     line = alice.authorization(challenge, INVITE, target=b"sip:x@example.org")
-    assert alice.send(INVITE, said + line, **call)[-1].status == 403
+    assert alice.send(INVITE, header + line, **call)[-1].status == 403
 
 
 @pytest.mark.parametrize(
@@ -907,15 +912,15 @@ def test_register_fails_after_domain_is_removed(here: AuthWorld) -> None:
     for domains in every:
         domains.load_rows([[b"example.net", None, None]])
     challenge = alice.request_challenges(to=to, uri=b"sip:example.net")[0]
-    found = []
+    statuses = []
     for nc in (1, 2, 3):
         line = alice.authorization(challenge, nc=nc, target=b"sip:example.net")
-        found.append(alice.send(headers=line, to=to, uri=b"sip:example.net")[-1].status)
+        statuses.append(alice.send(headers=line, to=to, uri=b"sip:example.net")[-1].status)
         if nc == 2:
             for domains in every:
                 domains.load_rows([])
-    assert found[:2] == [200, 200]
-    assert found[2] != 200
+    assert statuses[:2] == [200, 200]
+    assert statuses[2] != 200
 
 
 def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path) -> None:
@@ -938,9 +943,9 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
 
 def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
     zoe = Phone(AuthWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
-    said = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
+    header = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
     challenges = zoe.request_challenges(
-        INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid"
+        INVITE, headers=header, uri=BOB, sender=b"sip:anonymous@anonymous.invalid"
     )
     assert {challenge.realm for challenge in challenges} == {b"example.org"}
 

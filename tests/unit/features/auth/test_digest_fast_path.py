@@ -46,13 +46,13 @@ class PathPair:
         """
         self.phone.cseq += 1
         text = self.phone.build_request(b"REGISTER", headers, **options)
-        found = []
+        results = []
         for world in self.worlds:
-            (answer,) = world.deliver(text, self.phone.source)
+            (response,) = world.deliver(text, self.phone.source)
             counted = [world.count(name) for name in counters.COUNTER_NAMES if "auth" in name]
-            found.append((answer.message.status, counted, world.location.count))
-        assert found[0] == found[1], text
-        return found[0][0]
+            results.append((response.message.status, counted, world.location.count))
+        assert results[0] == results[1], text
+        return results[0][0]
 
 
 @pytest.fixture
@@ -96,7 +96,12 @@ def test_fast_path_computes_correct_digest(path_pair, offer):
     verifier = path_pair.worlds[0].auth.verifier
     for nc in range(1, 9):
         before = verifier.secret_hash_count
-        assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[offer], nc=nc)) == 200
+        assert (
+            path_pair.compare_paths(
+                path_pair.phone.authorization(path_pair.challenges[offer], nc=nc)
+            )
+            == 200
+        )
         assert nc == 1 or verifier.secret_hash_count == before, "the password is cached by then"
 
 
@@ -138,7 +143,10 @@ def test_other_aor_falls_back_to_general_path(path_pair):
     ],
 )
 def test_port_and_transport_in_aor_do_not_change_user(path_pair, to, status):
-    assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[1]), to=to) == status
+    assert (
+        path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[1]), to=to)
+        == status
+    )
 
 
 def test_username_with_colon_does_not_match_its_prefix(path_pair):
@@ -179,12 +187,12 @@ def test_locked_nonce_falls_back_to_general_path(path_pair):
     assert (refused, path_pair.compare_paths(line)) == (503, 200)
 
 
-@pytest.mark.parametrize(("wish", "status"), [({"realm": b"other"}, 401), ({"www": False}, 407)])
-def test_fast_path_respects_realm_and_www_arguments(tmp_path, wish, status):
+@pytest.mark.parametrize(("options", "status"), [({"realm": b"other"}, 401), ({"www": False}, 407)])
+def test_fast_path_respects_realm_and_www_arguments(tmp_path, options, status):
     path_pair = PathPair(tmp_path, realm=b"example.com")
 
     async def particular(request: Request) -> None:
-        if await request.authorize(**wish) is not None:
+        if await request.authorize(**options) is not None:
             request.save()
 
     assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[0])) == 200
@@ -252,7 +260,9 @@ def test_call_with_unusual_identity_is_decided_like_the_general_path(tmp_path):
     assert path_pair.invite(path_pair.authorization(), sender=b"sip:bob@example.com").status == 403
     as_registrar = path_pair.authorization(nc=2).removeprefix(b"Proxy-")
     assert path_pair.invite(as_registrar).status == 407
-    assert path_pair.invite(as_registrar + path_pair.authorization(nc=2)).named(b"Authorization") == []
+    assert (
+        path_pair.invite(as_registrar + path_pair.authorization(nc=2)).named(b"Authorization") == []
+    )
     for world in path_pair.worlds:
         world.database.users[b"anonymous"] = b"mine"
     path_pair.phone.user, path_pair.phone.password = b"anonymous", b"mine"

@@ -16,68 +16,68 @@ def nonces(origin: int = 1, secret: bytes = SECRET, **options: int) -> DigestNon
 
 
 def test_nonce_verifies_only_with_same_secret():
-    made = nonces(1).generate(NOW, REALM, 3, b"192.0.2.1")
-    assert len(made) == 44
-    assert nonces(2).verified_issue_time_ms(made, REALM, 3, b"192.0.2.9") == NOW
-    assert nonces(1, SECRET + b"!").verified_issue_time_ms(made, REALM, 3, b"192.0.2.1") == 0
+    nonce = nonces(1).generate(NOW, REALM, 3, b"192.0.2.1")
+    assert len(nonce) == 44
+    assert nonces(2).verified_issue_time_ms(nonce, REALM, 3, b"192.0.2.9") == NOW
+    assert nonces(1, SECRET + b"!").verified_issue_time_ms(nonce, REALM, 3, b"192.0.2.1") == 0
 
 
 def test_nonces_are_unique():
-    made = {nonces(origin).generate(NOW, REALM, 3, b"") for origin in range(50)}
+    generated = {nonces(origin).generate(NOW, REALM, 3, b"") for origin in range(50)}
     maker = nonces(1)
-    made |= {maker.generate(NOW, REALM, 3, b"") for _ in range(50)}
-    assert len(made) == 99
-    assert len({nonce_serial(each) for each in made}) == 99
+    generated |= {maker.generate(NOW, REALM, 3, b"") for _ in range(50)}
+    assert len(generated) == 99
+    assert len({nonce_serial(each) for each in generated}) == 99
 
 
 def test_nonce_names_the_node_that_counts_its_uses():
-    here, other = nonces(1, node=7), nonces(2, node=65_287)  # 0xff07
-    made = {here.generate(NOW, REALM, 3, b"") for _ in range(50)}
-    assert len({nonce_serial(each) for each in made}) == 50
-    assert {each[12:16] for each in made} == {b"0007"}
-    assert all(nonce_serial(each) == int(each[12:28], 16) for each in made)
+    issuer, other = nonces(1, node=7), nonces(2, node=65_287)  # 0xff07
+    generated = {issuer.generate(NOW, REALM, 3, b"") for _ in range(50)}
+    assert len({nonce_serial(each) for each in generated}) == 50
+    assert {each[12:16] for each in generated} == {b"0007"}
+    assert all(nonce_serial(each) == int(each[12:28], 16) for each in generated)
     assert nonce_serial(b"0" * 44) == 1
-    one = made.pop()
+    one = generated.pop()
     assert other.verified_issue_time_ms(one, REALM, 3, b"") == NOW
-    assert here.is_tracked_locally(one)
+    assert issuer.is_tracked_locally(one)
     assert not other.is_tracked_locally(one)
-    assert not here.is_tracked_locally(other.generate(NOW, REALM, 3, b""))
+    assert not issuer.is_tracked_locally(other.generate(NOW, REALM, 3, b""))
     assert nonces().is_tracked_locally(one)
 
 
 def test_nonce_is_bound_to_realm_algorithm_and_optionally_source():
-    here = nonces(binds_nonce_to_source=True)
-    made = here.generate(NOW, REALM, 3, b"192.0.2.1")
-    assert here.verified_issue_time_ms(made, REALM, 3, b"192.0.2.1") == NOW
+    issuer = nonces(binds_nonce_to_source=True)
+    nonce = issuer.generate(NOW, REALM, 3, b"192.0.2.1")
+    assert issuer.verified_issue_time_ms(nonce, REALM, 3, b"192.0.2.1") == NOW
     for realm, algorithm, source in (
         (b"example.org", 3, b"192.0.2.1"),
         (REALM.upper(), 3, b"192.0.2.1"),
         (REALM, 1, b"192.0.2.1"),
         (REALM, 3, b"192.0.2.2"),
     ):
-        assert here.verified_issue_time_ms(made, realm, algorithm, source) == 0
+        assert issuer.verified_issue_time_ms(nonce, realm, algorithm, source) == 0
 
 
 def test_any_modified_character_invalidates_nonce():
-    here = nonces()
-    made = here.generate(NOW, REALM, 3, b"")
-    for at in range(len(made)):
+    issuer = nonces()
+    nonce = issuer.generate(NOW, REALM, 3, b"")
+    for at in range(len(nonce)):
         for digit in b"0fAg\x00\xff":
-            changed = made[:at] + bytes((digit,)) + made[at + 1 :]
-            assert here.verified_issue_time_ms(changed, REALM, 3, b"") == (
-                NOW if changed == made else 0
+            changed = nonce[:at] + bytes((digit,)) + nonce[at + 1 :]
+            assert issuer.verified_issue_time_ms(changed, REALM, 3, b"") == (
+                NOW if changed == nonce else 0
             )
-    for other in (b"", made[:-1], made + b"0", b"x" * 44, made.upper()):
-        assert here.verified_issue_time_ms(other, REALM, 3, b"") == (NOW if other == made else 0)
+    for other in (b"", nonce[:-1], nonce + b"0", b"x" * 44, nonce.upper()):
+        assert issuer.verified_issue_time_ms(other, REALM, 3, b"") == (NOW if other == nonce else 0)
 
 
 def test_nonce_lifetime_and_clock_skew_limits():
-    here = nonces()
-    assert here.is_fresh(NOW, NOW)
-    assert here.is_fresh(NOW, NOW + 999)
-    assert not here.is_fresh(NOW, NOW + 1000)
-    assert here.is_fresh(NOW + 10_000, NOW)  # a peer's clock is ahead
-    assert not here.is_fresh(NOW + 10_001, NOW)
+    issuer = nonces()
+    assert issuer.is_fresh(NOW, NOW)
+    assert issuer.is_fresh(NOW, NOW + 999)
+    assert not issuer.is_fresh(NOW, NOW + 1000)
+    assert issuer.is_fresh(NOW + 10_000, NOW)  # a peer's clock is ahead
+    assert not issuer.is_fresh(NOW + 10_001, NOW)
 
 
 def test_short_secret_is_rejected():
@@ -87,16 +87,16 @@ def test_short_secret_is_rejected():
 
 def test_retransmission_hash_cannot_be_forged_without_secret():
     """A replay with the same hash as the original would count as a retransmission."""
-    here, there = b"192.0.2.1:5060", b"192.0.2.2:5060"
-    twin = nonces(1).retransmission_hash(b"REGISTER", here)
-    assert nonces(2).retransmission_hash(b"REGISTER", here) == twin, (
+    source, other_source = b"192.0.2.1:5060", b"192.0.2.2:5060"
+    twin = nonces(1).retransmission_hash(b"REGISTER", source)
+    assert nonces(2).retransmission_hash(b"REGISTER", source) == twin, (
         "every worker must compute the same hash"
     )
     others = {
-        nonces(1, SECRET + b"!").retransmission_hash(b"REGISTER", here),
-        nonces(1).retransmission_hash(b"REGISTER", there),
-        nonces(1).retransmission_hash(b"REGISTER ", here),
-        nonces(1).retransmission_hash(b"REGISTER" + here, b""),
+        nonces(1, SECRET + b"!").retransmission_hash(b"REGISTER", source),
+        nonces(1).retransmission_hash(b"REGISTER", other_source),
+        nonces(1).retransmission_hash(b"REGISTER ", source),
+        nonces(1).retransmission_hash(b"REGISTER" + source, b""),
     }
     assert len(others) == 4
     assert twin not in others
@@ -104,13 +104,13 @@ def test_retransmission_hash_cannot_be_forged_without_secret():
 
 def test_retransmission_hash_covers_every_byte():
     """Otherwise a replay with another Contact would pass as a retransmission."""
-    here, data, source = nonces(), bytes(range(70)), b"192.0.2.1:5060"
+    issuer, data, source = nonces(), bytes(range(70)), b"192.0.2.1:5060"
     others = [data[:at] + b"\xff" + data[at + 1 :] for at in range(len(data))]
-    marks = {here.retransmission_hash(each, source) for each in (data, *others)} | {
-        here.retransmission_hash(data, b"192.0.2.1:5")
+    marks = {issuer.retransmission_hash(each, source) for each in (data, *others)} | {
+        issuer.retransmission_hash(data, b"192.0.2.1:5")
     }
     assert len(marks) == len(data) + 2
-    assert here.retransmission_hash(bytes(data), source) == nonces().retransmission_hash(
+    assert issuer.retransmission_hash(bytes(data), source) == nonces().retransmission_hash(
         data, source
     )
 

@@ -25,11 +25,11 @@ class RacingCacheTable(QueryCacheTable):
     times = 0
 
     def read_with_commit_stamp(self, key: bytes) -> tuple[bytes | None, int]:
-        found = super().read_with_commit_stamp(key)
+        snapshot = super().read_with_commit_stamp(key)
         if self.times:
             self.times -= 1
-            assert self.commit(key, found[1], b"\1" + bytes(8), NOW, 0)
-        return found
+            assert self.commit(key, snapshot[1], b"\1" + bytes(8), NOW, 0)
+        return snapshot
 
 
 @pytest.fixture
@@ -106,13 +106,13 @@ def test_only_one_process_queries_at_a_time(cache):
 @pytest.mark.parametrize("state", [RESULT_FOUND, RESULT_NOT_FOUND])
 def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
     """No other process has a query pending, so waiting for one would never succeed."""
-    brief = UserCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
-    brief.store_result(b"bob", state, b"", NOW)
-    asks = [
-        brief.try_reserve_query(b"bob", brief.get_result(b"bob"), NOW + since)
+    short_ttl_cache = UserCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
+    short_ttl_cache.store_result(b"bob", state, b"", NOW)
+    reservations = [
+        short_ttl_cache.try_reserve_query(b"bob", short_ttl_cache.get_result(b"bob"), NOW + since)
         for since in (0, 1, 1, 2)
     ]
-    assert asks == [False, True, False, False]
+    assert reservations == [False, True, False, False]
 
 
 def test_usable_entry_does_not_expire_from_table(cache):
@@ -149,12 +149,12 @@ def test_corrupt_entry_is_treated_as_missing(cache):
 )
 def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_tolerable):
     cache.store_result(b"bob", state, b"x", NOW)
-    answer = cache.get_result(b"bob")
-    found = [
-        ask(answer, NOW + seconds)
-        for ask in (cache.is_fresh, cache.needs_refresh, cache.is_usable_while_db_down)
+    entry = cache.get_result(b"bob")
+    checks = [
+        check(entry, NOW + seconds)
+        for check in (cache.is_fresh, cache.needs_refresh, cache.is_usable_while_db_down)
     ]
-    assert found == [is_fresh, is_ageing, is_tolerable]
+    assert checks == [is_fresh, is_ageing, is_tolerable]
 
 
 def test_user_is_still_queried_when_cache_is_full(cache):

@@ -42,8 +42,8 @@ def waiting_phone(world: AuthWorld, call: bytes, password: bytes = b"wonderland"
 
 
 def forward_notifications(source: AuthWorld, target: AuthWorld) -> None:
-    for news in source.notifications:
-        target.auth.user_lookup.on_worker_notification(news)
+    for notification in source.notifications:
+        target.auth.user_lookup.on_worker_notification(notification)
 
 
 def statuses(world: AuthWorld) -> list[int]:
@@ -214,15 +214,17 @@ def test_only_first_cached_user_waits_for_hanging_database(workers):
     first.database.is_unresponsive = True
     first.wait(700)
     alice, bob = phones
-    given = {phone: phone.request_challenges()[0] for phone in phones}
-    assert alice.send(headers=alice.authorization(given[alice])) == []
+    challenges = {phone: phone.request_challenges()[0] for phone in phones}
+    assert alice.send(headers=alice.authorization(challenges[alice])) == []
     assert [one.message.status for one in first.wait(2.1)] == [200]
-    asked = len(first.database.queries)
+    query_count = len(first.database.queries)
     for nc in range(2, 60):
         first.wait(1)
         for phone in (alice, bob):
-            assert phone.send(headers=phone.authorization(given[phone], nc=nc))[0].status == 200
-    assert {fields[0] for _, fields in first.database.queries[asked:]} == {b"alice"}, (
+            assert (
+                phone.send(headers=phone.authorization(challenges[phone], nc=nc))[0].status == 200
+            )
+    assert {fields[0] for _, fields in first.database.queries[query_count:]} == {b"alice"}, (
         "only one user's query is sent"
     )
     first.database.complete_queries()
@@ -255,8 +257,8 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
     first.database.is_unresponsive = True
     waiting_phone(first, b"one")
     waiting_phone(second, b"two")
-    asked = first.database.pending_queries[0][2]
-    asked.finish(TIMED_OUT)
+    pending = first.database.pending_queries[0][2]
+    pending.finish(TIMED_OUT)
     forward_notifications(first, second)
     assert (statuses(first), statuses(second)) == ([503], [503])
     assert not first.auth.user_lookup.is_db_down
@@ -290,11 +292,11 @@ def test_late_failure_is_not_an_outage(workers):
     assert Phone(first, b"bob", b"builder").register() == 200
     first.database.is_unresponsive = True
     waiting_phone(first, b"one")
-    asked = first.database.pending_queries[0][2]
-    asked.finish(TIMED_OUT)
+    pending = first.database.pending_queries[0][2]
+    pending.finish(TIMED_OUT)
     assert statuses(first) == [503]
     first.notifications.clear()
-    asked.finish(FakeQueryResult(1, []))
+    pending.finish(FakeQueryResult(1, []))
     assert (first.notifications, first.auth.user_lookup.is_db_down) == ([], False)
 
 
@@ -327,9 +329,9 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
     query = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
     assert users.get_cached(query) is None
     users.cache.store_result(query.cache_key, RESULT_FOUND, b"password", world.worker.wall)
-    with pytest.raises(StopIteration) as found:
+    with pytest.raises(StopIteration) as stopped:
         next(users.wait_for_result(query).__await__())
-    assert found.value.value.body == b"password"
+    assert stopped.value.value.body == b"password"
     assert not users.waiters_by_cache_key
     assert not world.database.queries
 

@@ -24,13 +24,13 @@ BOB = b"sip:bob@example.com"
 
 
 @pytest.fixture
-def here(tmp_path: Path) -> AuthWorld:
+def node(tmp_path: Path) -> AuthWorld:
     return AuthWorld(tmp_path)
 
 
 @pytest.fixture
-def alice(here: AuthWorld) -> Phone:
-    return Phone(here, b"alice", b"wonderland")
+def alice(node: AuthWorld) -> Phone:
+    return Phone(node, b"alice", b"wonderland")
 
 
 @pytest.mark.parametrize(
@@ -56,54 +56,56 @@ def alice(here: AuthWorld) -> Phone:
         (b"INVITE", b"sip:bob@example.org", b"sip:bob@example.net", False),
     ],
 )
-def test_accepted_digest_uri_variants(here, alice, method, uri, signed, right):
-    given = alice.request_challenges(method, uri=uri)[0]
-    answers = alice.send(method, alice.authorization(given, method, target=signed), uri=uri)
-    assert (answers[-1].status not in (401, 407)) is right
-    assert here.count("sipherd:auth_other_uri") == (not right)
+def test_accepted_digest_uri_variants(node, alice, method, uri, signed, right):
+    challenge = alice.request_challenges(method, uri=uri)[0]
+    responses = alice.send(method, alice.authorization(challenge, method, target=signed), uri=uri)
+    assert (responses[-1].status not in (401, 407)) is right
+    assert node.count("sipherd:auth_other_uri") == (not right)
 
 
 @pytest.mark.parametrize("hashed", [b"alice", b"alice@example.com"])
 @pytest.mark.parametrize("calculate", [True, False])
 def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
-    here = AuthWorld(tmp_path, calculate_ha1=calculate, algorithms=(MD5,))
+    node = AuthWorld(tmp_path, calculate_ha1=calculate, algorithms=(MD5,))
     hashes = [
         compute_all_ha1s(name, b"example.com", b"pw")[0]
         for name in (b"alice", b"alice@example.com")
     ]
     row = [b"pw", hashes[0], None, None, hashes[1]]
-    here.database.rows_of[b"alice", b"example.com"] = row
-    here.database.users = {}
-    phone = Phone(here, b"alice", b"pw")
+    node.database.rows_of[b"alice", b"example.com"] = row
+    node.database.users = {}
+    phone = Phone(node, b"alice", b"pw")
     (challenge,) = phone.request_challenges()
     ha1 = compute_all_ha1s(hashed, b"example.com", b"pw")[0]
     line = phone.authorization(challenge, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line)[0].status == 200
     line = phone.authorization(challenge, nc=2, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line, to=BOB)[-1].status == 403
-    stranger = phone.authorization(challenge, nc=3, ha1=ha1, username=b'"alice@example.org"')
-    assert phone.send(headers=stranger)[0].status == 401
+    other_domain_line = phone.authorization(
+        challenge, nc=3, ha1=ha1, username=b'"alice@example.org"'
+    )
+    assert phone.send(headers=other_domain_line)[0].status == 401
 
 
 def test_cache_keys_of_different_users_never_collide():
     """Covers equal names in two domains or realms, and ambiguous name/domain boundaries."""
     users = list(product((b"alice", b"Alice", b"malice"), (b"a.co", b"a.com")))
-    asked = [kind(*each) for kind in (AliasQuery, AllowedUrisQuery) for each in users]
-    asked += [
+    queries = [kind(*each) for kind in (AliasQuery, AllowedUrisQuery) for each in users]
+    queries += [
         SubscriberQuery(user, realm, domain, use_domain=True, calculate_ha1=True, full_name=full)
         for (user, domain), realm in product(users, (b"a.co", b"a.com", b"office", b"ma.com"))
         for full in (b"", user + b"@" + domain)
     ]
-    assert len({each.cache_key for each in asked}) == len(asked)
+    assert len({each.cache_key for each in queries}) == len(queries)
 
 
 def test_email_style_username_may_have_realm_appended(tmp_path):
     domains = (b"example.com", b"example.org")
-    here = AuthWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
-    here.database.users = {}
-    here.database.rows_of[b"a@mail.example", b"example.com"] = [b"pw", None, None, None]
+    node = AuthWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
+    node.database.users = {}
+    node.database.rows_of[b"a@mail.example", b"example.com"] = [b"pw", None, None, None]
     phone, to = (
-        Phone(here, b"a@mail.example@example.com", b"pw"),
+        Phone(node, b"a@mail.example@example.com", b"pw"),
         b"sip:a%40mail.example@example.org",
     )
     (challenge,) = phone.request_challenges(to=to)
@@ -112,26 +114,26 @@ def test_email_style_username_may_have_realm_appended(tmp_path):
 
 def test_one_realm_for_two_domains(tmp_path):
     """The second domain comes from the domain table and accepts subdomains."""
-    here = AuthWorld(tmp_path, realm=b"example.com", algorithms=(MD5,))
-    for domains in (here.worker.identity.domains, here.rules.domains):
+    node = AuthWorld(tmp_path, realm=b"example.com", algorithms=(MD5,))
+    for domains in (node.worker.identity.domains, node.rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
-    database = here.database
+    database = node.database
     database.users = {}
     for domain, password in ((b"example.com", b"one"), (b"a.example.org", b"two")):
         database.rows_of[b"carol", domain] = [password, None, None, None]
     database.rows_of[b"dave", b"example.com"] = [b"three", None, None, None]
-    told = {}
+    statuses = {}
     users = (b"carol", b"one"), (b"carol", b"two"), (b"dave", b"three"), (b"erin", b"guess")
     for name, password in (*users, (b"carol@a.example.org", b"2")):
-        phone = Phone(here, name, password.replace(b"2", b"two"))
+        phone = Phone(node, name, password.replace(b"2", b"two"))
         for domain in (b"example.com", b"a.example.org"):
             phone.call_id = password + domain
             to = b"sip:%b@%b" % (name.partition(b"@")[0], domain)
             (challenge,) = phone.request_challenges(to=to)
-            told[password, domain] = phone.send(headers=phone.authorization(challenge), to=to)[
+            statuses[password, domain] = phone.send(headers=phone.authorization(challenge), to=to)[
                 -1
             ].status
-    assert told == {
+    assert statuses == {
         (b"one", b"example.com"): 200,
         (b"one", b"a.example.org"): 401,  # a different carol
         (b"two", b"example.com"): 401,
@@ -143,11 +145,11 @@ def test_one_realm_for_two_domains(tmp_path):
         (b"2", b"example.com"): 401,
         (b"2", b"a.example.org"): 200,  # also with the domain in the user name
     }
-    here.wait(4)
+    node.wait(4)
     # refreshes the cache entry of the other carol
-    assert Phone(here, b"carol", b"guess").register() == 401
+    assert Phone(node, b"carol", b"guess").register() == 401
     database.rows_of[b"carol", b"a.example.org"] = [b"new", None, None, None]
-    phone, to = Phone(here, b"carol", b"new"), b"sip:carol@a.example.org"
+    phone, to = Phone(node, b"carol", b"new"), b"sip:carol@a.example.org"
     phone.call_id = b"new"
     assert (
         phone.send(headers=phone.authorization(phone.request_challenges(to=to)[0]), to=to)[
@@ -171,25 +173,25 @@ def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(
 ):
     """The user is found in the realm's domain, or by a user name that includes a domain."""
     domains = (b"example.com", b"example.org")
-    here = AuthWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
+    node = AuthWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
     md5 = compute_all_ha1s(name, b"example.com", b"pw")[0]
-    here.database.rows_of[name, domain] = [None, md5, None, None]
-    phone, to = Phone(here, written, b"guess"), b"sip:dave@example.org"
+    node.database.rows_of[name, domain] = [None, md5, None, None]
+    phone, to = Phone(node, written, b"guess"), b"sip:dave@example.org"
     for challenge, reasons in zip(
         phone.request_challenges(to=to, sender=to), ([], ["wrong password"]), strict=True
     ):
         assert (
             phone.send(headers=phone.authorization(challenge), to=to, sender=to)[-1].status == 401
         )
-        told = [(fields["realm"], fields["reason"]) for _, _, fields in here.log.events]
-        assert told == [(b"example.com", reason) for reason in reasons]
+        logged = [(fields["realm"], fields["reason"]) for _, _, fields in node.log.events]
+        assert logged == [(b"example.com", reason) for reason in reasons]
 
 
 @pytest.mark.parametrize("domains", [(b"example.com",), (b"192.0.2.100", b"example.com")])
 def test_user_is_recognised_at_server_ip_address(tmp_path, domains):
-    here = AuthWorld(tmp_path, domains=domains, algorithms=(MD5,))
-    here.database.domains = [b"example.com"]
-    phone = Phone(here, b"alice", b"wonderland")
+    node = AuthWorld(tmp_path, domains=domains, algorithms=(MD5,))
+    node.database.domains = [b"example.com"]
+    phone = Phone(node, b"alice", b"wonderland")
     to = b"sip:alice@192.0.2.100"
     (challenge,) = phone.request_challenges(to=to, uri=b"sip:192.0.2.100")
     assert challenge.realm == b"example.com"
@@ -200,54 +202,56 @@ def test_user_is_recognised_at_server_ip_address(tmp_path, domains):
 def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
     """Version 0.1.0 used the IP address as realm, so existing hashes were computed for it."""
     old, new = b"192.0.2.100", b"example.com"
-    here = AuthWorld(tmp_path, domains=(old, new), calculate_ha1=False)
+    node = AuthWorld(tmp_path, domains=(old, new), calculate_ha1=False)
     for realm, password in ((old, b"old"), (new, b"of a namesake")):
         ha1 = compute_all_ha1s(b"alice", realm, password)[0]
-        here.database.rows_of[b"alice", realm] = [None, ha1, None, None]
-    phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
-    asked = phone.request_challenges(to=to)[:1]
+        node.database.rows_of[b"alice", realm] = [None, ha1, None, None]
+    phone, to = Phone(node, b"alice", b"guess"), b"sip:alice@192.0.2.100"
+    offers = phone.request_challenges(to=to)[:1]
     for _ in range(4):
-        asked += challenges(phone.send(headers=phone.authorization(asked[-1]), to=to)[0])[:1]
-    assert [(each.realm, each.algorithm, each.stale) for each in asked] == [
+        offers += challenges(phone.send(headers=phone.authorization(offers[-1]), to=to)[0])[:1]
+    assert [(each.realm, each.algorithm, each.stale) for each in offers] == [
         *((new, b"SHA-256", False), (new, b"MD5", True)),
         *((old, b"SHA-256", True), (old, b"MD5", True)),
         (new, b"SHA-256", False),  # nothing is left to try
     ]
-    phone.password, given = b"old", asked[3]
-    assert phone.send(headers=phone.authorization(given), to=to)[0].status == 200
+    phone.password, challenge = b"old", offers[3]
+    assert phone.send(headers=phone.authorization(challenge), to=to)[0].status == 200
     call = {"uri": b"sip:x@198.51.100.66", "sender": to}
-    own = given._replace(header=b"Proxy-Authorization")
+    own = challenge._replace(header=b"Proxy-Authorization")
     line = phone.authorization(own, b"MESSAGE", nc=2, target=call["uri"])
-    (sent,) = here.deliver(phone.build_request(b"MESSAGE", line, **call), phone.source)
+    (sent,) = node.deliver(phone.build_request(b"MESSAGE", line, **call), phone.source)
     assert (sent.line, sent.header("Proxy-Authorization")) == ("MESSAGE sip:x@198.51.100.66", None)
-    (first,) = Phone(here, b"bob", b"").request_challenges(b"MESSAGE", **call)[1:]
+    (first,) = Phone(node, b"bob", b"").request_challenges(b"MESSAGE", **call)[1:]
     line = phone.authorization(first, b"MESSAGE", target=call["uri"])
     assert {each.realm for each in challenges(phone.send(b"MESSAGE", line, **call)[0])} == {old}
     for seconds in (0, 301):  # first a used nonce, then an expired one
-        here.wait(seconds)
-        again = challenges(phone.send(headers=phone.authorization(given), to=to)[0])
+        node.wait(seconds)
+        again = challenges(phone.send(headers=phone.authorization(challenge), to=to)[0])
         assert {(each.realm, each.stale) for each in again} == {(old, True)}
-    line = phone.authorization(given._replace(nonce=b"of version 0.1.0"))
+    line = phone.authorization(challenge._replace(nonce=b"of version 0.1.0"))
     assert {each.realm for each in challenges(phone.send(headers=line, to=to)[0])} == {old}
 
 
 def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
-    here = AuthWorld(
+    node = AuthWorld(
         tmp_path, realm=b"office", domains=(b"192.0.2.100", b"example.com"), algorithms=(MD5,)
     )
-    phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
+    phone, to = Phone(node, b"alice", b"guess"), b"sip:alice@192.0.2.100"
     challenge = phone.request_challenges(to=to)[0]
     for realm in (b"office", b"192.0.2.100"):
-        (answer,) = phone.send(headers=phone.authorization(challenge._replace(realm=realm)), to=to)
-        assert [(each.realm, each.stale) for each in challenges(answer)] == [(b"office", False)]
+        (response,) = phone.send(
+            headers=phone.authorization(challenge._replace(realm=realm)), to=to
+        )
+        assert [(each.realm, each.stale) for each in challenges(response)] == [(b"office", False)]
 
 
 def test_alias_resolves_to_user_of_right_domain(tmp_path):
     """Both domains share one realm; only one of them has a user dave."""
-    here = AuthWorld(
+    node = AuthWorld(
         tmp_path, realm=b"example.com", domains=(b"example.com", b"example.org"), algorithms=(MD5,)
     )
-    database = here.database
+    database = node.database
     database.users = {}
     for name, domain in (
         (b"carol", b"example.com"),
@@ -266,7 +270,7 @@ def test_alias_resolves_to_user_of_right_domain(tmp_path):
         (b"dave", b"example.com", 200),
         (b"erin", b"example.org", 200),
     ):
-        phone, to = Phone(here, name, name + domain), b"sip:%bs@example.org" % name
+        phone, to = Phone(node, name, name + domain), b"sip:%bs@example.org" % name
         (challenge,) = phone.request_challenges(to=to)
         assert phone.send(headers=phone.authorization(challenge), to=to)[-1].status == status
         if status == 403:
@@ -275,15 +279,15 @@ def test_alias_resolves_to_user_of_right_domain(tmp_path):
 
 def test_alias_ownership_without_use_domain(tmp_path):
     domains = (b"example.com", b"example.org")
-    here = AuthWorld(tmp_path, realm=b"example.com", domains=domains, use_domain=False)
-    phone = Phone(here, b"alice", b"wonderland")
+    node = AuthWorld(tmp_path, realm=b"example.com", domains=domains, use_domain=False)
+    phone = Phone(node, b"alice", b"wonderland")
     for alias, user, status in (
         (b"sales", (b"alice", b"example.com"), 200),
         (b"boss", (b"bob", b"example.com"), 403),
         (b"chief", (b"Alice", b"example.com"), 403),
         (b"partner", (b"alice", b"elsewhere.example"), 403),
     ):
-        here.database.aliases[alias, b"example.org"], to = user, b"sip:%b@example.org" % alias
+        node.database.aliases[alias, b"example.org"], to = user, b"sip:%b@example.org" % alias
         line = phone.authorization(phone.request_challenges(to=to)[0])
         assert phone.send(headers=line, to=to)[-1].status == status
 
@@ -291,22 +295,22 @@ def test_alias_ownership_without_use_domain(tmp_path):
 # -- Attacks with or without a valid password: names, realms and headers --
 
 
-def test_uri_without_user_belongs_to_no_user(here, alice):
+def test_uri_without_user_belongs_to_no_user(node, alice):
     """It cannot be registered. A caller using it as From is anonymous and must authenticate."""
-    given = alice.request_challenges()[0]
+    challenge = alice.request_challenges()[0]
     for nc, nobody in enumerate((b"sip:example.com", b"sip:@example.com", b"sip:%20@example.com")):
-        line = alice.authorization(given, nc=nc + 1)
+        line = alice.authorization(challenge, nc=nc + 1)
         assert alice.send(headers=line, to=nobody)[-1].status in (400, 403)
-    (asked,) = alice.send(INVITE, uri=BOB, sender=b"sip:example.com")
-    line = alice.authorization(challenges(asked)[0], INVITE, target=BOB)
+    (rejection,) = alice.send(INVITE, uri=BOB, sender=b"sip:example.com")
+    line = alice.authorization(challenges(rejection)[0], INVITE, target=BOB)
     assert alice.send(INVITE, line, uri=BOB, sender=b"sip:example.com")[-1].status == 404
-    assert here.location.count == 0
+    assert node.location.count == 0
 
 
-def test_rows_of_user_equal_only_by_collation_are_ignored(here, alice):
+def test_rows_of_user_equal_only_by_collation_are_ignored(node, alice):
     """MariaDB ignores case and trailing spaces; sipherd compares bytes."""
-    here.database.uris[b"alice"] = [b"reception"]
-    here.database.uri_row_owner = b"Alice "
+    node.database.uris[b"alice"] = [b"reception"]
+    node.database.uri_row_owner = b"Alice "
     line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=line, to=b"sip:reception@example.com")[-1].status == 403
 
@@ -319,56 +323,56 @@ def test_rows_of_user_equal_only_by_collation_are_ignored(here, alice):
         *(b"sip:bob@192.0.2.100:5060", b"sip:BOB@example.com", b"sip:bob%00@example.com", BOB),
     ],
 )
-def test_every_spelling_of_local_from_is_challenged(here, alice, sender):
-    (asked,) = alice.send(INVITE, uri=BOB, sender=sender)
-    assert asked.status == 407
-    challenge = next(each for each in challenges(asked) if each.realm == b"example.com")
-    answers = alice.send(
+def test_every_spelling_of_local_from_is_challenged(node, alice, sender):
+    (challenged,) = alice.send(INVITE, uri=BOB, sender=sender)
+    assert challenged.status == 407
+    challenge = next(each for each in challenges(challenged) if each.realm == b"example.com")
+    responses = alice.send(
         INVITE, alice.authorization(challenge, INVITE, target=BOB), uri=BOB, sender=sender
     )
-    assert answers[-1].status == 403
-    assert here.count("sipherd:refusals_other_user") == 1
+    assert responses[-1].status == 403
+    assert node.count("sipherd:refusals_other_user") == 1
 
 
-def test_username_that_needs_uri_escaping(here):
+def test_username_that_needs_uri_escaping(node):
     for name, escaped in (
         (b"J\xc3\xbcrg", b"J%c3%BCrg"),
         (b"\xf0\x9f\x8d\x84", b"%F0%9F%8D%84"),
         (b"50%25", b"50%2525"),
         (b"a b", b"a%20b"),
     ):
-        here.database.users[name] = b"x"
-        phone = Phone(here, name, b"x")
+        node.database.users[name] = b"x"
+        phone = Phone(node, name, b"x")
         phone.call_id = name.hex().encode()
         to = b"sip:%b@example.com" % escaped
         line = phone.authorization(phone.request_challenges(to=to, sender=to)[0])
         assert phone.send(headers=line, to=to, sender=to)[-1].status == 200
     for name in (b"%61lice", b"a%40b"):  # as a URI these names denote another user
-        here.database.users[name] = b"x"
-        thief = Phone(here, name, b"x")
+        node.database.users[name] = b"x"
+        thief = Phone(node, name, b"x")
         line = thief.authorization(thief.request_challenges()[0])
         assert thief.send(headers=line, to=b"sip:%b@example.com" % name)[-1].status == 403
 
 
-def test_port_in_aor_does_not_create_another_record(here, alice):
-    given = alice.request_challenges()[0]
+def test_port_in_aor_does_not_create_another_record(node, alice):
+    challenge = alice.request_challenges()[0]
     for nc, port in enumerate((b"", b":5060", b":9999"), 1):
-        line = alice.authorization(given, nc=nc)
+        line = alice.authorization(challenge, nc=nc)
         assert alice.send(headers=line, to=b"sip:alice@example.com" + port)[-1].status == 200
-    assert here.location.count == 1
+    assert node.location.count == 1
 
 
 def test_uri_table_names_apply_only_to_own_domain(tmp_path):
     """Alice of example.com may use "reception" there, but not in another tenant's domain."""
-    here = AuthWorld(tmp_path, domains=(b"example.com", b"example.net"))
-    here.database.uris[b"alice"] = [b"reception"]
+    node = AuthWorld(tmp_path, domains=(b"example.com", b"example.net"))
+    node.database.uris[b"alice"] = [b"reception"]
     seen: list[object] = []
 
     async def policy(request: Request) -> None:
         seen.append(await request.authorize(realm=b"example.com"))
 
-    here.core.policy = policy
-    alice = Phone(here, b"alice", b"wonderland")
+    node.core.policy = policy
+    alice = Phone(node, b"alice", b"wonderland")
     challenge = alice.request_challenges()[0]
     for nc, to in enumerate((b"sip:reception@example.net", b"sip:alice@example.net")):
         alice.call_id = to
@@ -378,40 +382,40 @@ def test_uri_table_names_apply_only_to_own_domain(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("named", "host"),
+    ("realm", "host"),
     [(b"example.com", b"example.net"), (b"example.com", b"bank.example"), (None, b"bank.example")],
 )
-def test_phone_cannot_choose_its_realm(tmp_path, named, host):
+def test_phone_cannot_choose_its_realm(tmp_path, realm, host):
     """It could otherwise claim any domain, because a plaintext password matches every realm."""
 
     async def policy(request: Request) -> None:
-        if await request.authorize(realm=named):
+        if await request.authorize(realm=realm):
             request.reply(200)
 
     domains = (b"example.com", b"example.net")
-    here = AuthWorld(tmp_path, policy=policy, domains=domains, use_domain=bool(named))
-    alice, sender = Phone(here, b"alice", b"wonderland"), b"sip:alice@" + host
+    node = AuthWorld(tmp_path, policy=policy, domains=domains, use_domain=bool(realm))
+    alice, sender = Phone(node, b"alice", b"wonderland"), b"sip:alice@" + host
     challenge = alice.request_challenges(b"MESSAGE", sender=sender)[0]
     line = alice.authorization(challenge._replace(realm=host), b"MESSAGE")
     again = challenges(alice.send(b"MESSAGE", line, sender=sender)[0])
     assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
-    guess = Phone(here, b"alice", b"guess").authorization(again[-1], b"MESSAGE")
+    guess = Phone(node, b"alice", b"guess").authorization(again[-1], b"MESSAGE")
     again = challenges(alice.send(b"MESSAGE", guess, sender=sender)[0])
     assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
 
 
 def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
-    here = AuthWorld(tmp_path, use_domain=False, algorithms=(MD5,))
-    for domains in (here.worker.identity.domains, here.rules.domains):
+    node = AuthWorld(tmp_path, use_domain=False, algorithms=(MD5,))
+    for domains in (node.worker.identity.domains, node.rules.domains):
         domains.load_rows([[b"example.com", None, b"1"]])
-    guesser = Phone(here, b"alice", b"guess")
+    guesser = Phone(node, b"alice", b"guess")
     for number in range(10):
         to = b"sip:alice@s%d.example.com" % number
         challenge = guesser.request_challenges(to=to)[0]
-        answer = guesser.send(headers=guesser.authorization(challenge), to=to)[-1]
-        assert {each.realm for each in challenges(answer)} == {b"example.com"}
-    assert here.table.count == 1
-    alice = Phone(here, b"alice", b"wonderland")
+        response = guesser.send(headers=guesser.authorization(challenge), to=to)[-1]
+        assert {each.realm for each in challenges(response)} == {b"example.com"}
+    assert node.table.count == 1
+    alice = Phone(node, b"alice", b"wonderland")
     alice.call_id = b"another"
     to = b"sip:alice@s1.example.com"
     assert (
@@ -422,31 +426,31 @@ def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
     )
 
 
-def test_proxy_authorization_does_not_satisfy_401(here, alice):
+def test_proxy_authorization_does_not_satisfy_401(node, alice):
     line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=b"Proxy-" + line)[-1].status == 401
     assert alice.send(headers=line)[-1].status == 200
 
 
-def test_first_of_two_credentials_for_own_realm_decides(here, alice):
+def test_first_of_two_credentials_for_own_realm_decides(node, alice):
     """With the same algorithm the first header is used, whatever follows it."""
-    given = alice.request_challenges()[0]
-    wrong = Phone(here, b"alice", b"guess")
-    both = alice.authorization(given, nc=1) + wrong.authorization(given, nc=2)
+    challenge = alice.request_challenges()[0]
+    wrong = Phone(node, b"alice", b"guess")
+    both = alice.authorization(challenge, nc=1) + wrong.authorization(challenge, nc=2)
     assert alice.send(headers=both)[-1].status == 200
-    both = wrong.authorization(given, nc=3) + alice.authorization(given, nc=4)
+    both = wrong.authorization(challenge, nc=3) + alice.authorization(challenge, nc=4)
     assert alice.send(headers=both)[-1].status == 401
 
 
 def test_algorithm_downgrade_is_rejected(tmp_path):
     """Credentials for an algorithm that was not offered fail even with the right password."""
-    here = AuthWorld(tmp_path, algorithms=(max(DIGEST_NAMES),))
-    alice = Phone(here, b"alice", b"wonderland")
+    node = AuthWorld(tmp_path, algorithms=(max(DIGEST_NAMES),))
+    alice = Phone(node, b"alice", b"wonderland")
     (challenge,) = alice.request_challenges()
     for algorithm in (b"MD5", b"SHA-256", b"MD5-sess"):
         weak = challenge._replace(algorithm=algorithm)
         assert alice.send(headers=alice.authorization(weak))[-1].status == 401
-    assert here.location.count == 0
+    assert node.location.count == 0
 
 
 def test_digest_uri_of_server_is_rejected_for_initial_hidden_invite(tmp_path):

@@ -9,15 +9,15 @@ from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, Subsc
 from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 
 
-@pytest.mark.parametrize(("use_domain", "asked"), [(True, b"example.com"), (False, None)])
-def test_domain_is_queried_only_with_use_domain(use_domain, asked):
+@pytest.mark.parametrize(("use_domain", "queried_domain"), [(True, b"example.com"), (False, None)])
+def test_domain_is_queried_only_with_use_domain(use_domain, queried_domain):
     names = b"alice", b"realm", b"example.com"
     query = SubscriberQuery(*names, use_domain=use_domain, calculate_ha1=True)
-    assert query.query_parameters() == [b"alice", asked]
+    assert query.query_parameters() == [b"alice", queried_domain]
 
 
 @pytest.mark.parametrize(
-    ("row", "found"),
+    ("row", "expected"),
     [
         ([b"sales", b"example.com", b"alice", b"Example.COM."], b"alice\0example.com"),
         ([b"SALES", b"example.com", b"alice", b"example.com"], None),
@@ -25,10 +25,10 @@ def test_domain_is_queried_only_with_use_domain(use_domain, asked):
         ([b"sales", b"example.com", b"", b"example.com"], None),
     ],
 )
-def test_alias_row_needs_exact_name_and_complete_target(row, found):
+def test_alias_row_needs_exact_name_and_complete_target(row, expected):
     """A database may compare case-insensitively, and rows may have empty columns."""
     other = [b"Sales", b"example.com", b"bob", b"example.com"]
-    assert AliasQuery(b"sales", b"example.com.").encode_result_rows([other, other, row]) == found
+    assert AliasQuery(b"sales", b"example.com.").encode_result_rows([other, other, row]) == expected
 
 
 def test_domain_is_normalised():
@@ -75,14 +75,21 @@ def test_subscriber_record_stores_hashes_not_password():
         [[b"alice", b"", b"secret", ha1s[0].upper(), b"", b"zz" * 32]]
     )
     empty = query.encode_result_rows([[b"alice", b"", b"", *ha1s]])
-    for kept, found in ((record, ha1s[0]), (empty, DUMMY_HA1S[0]), (b"nonsense", DUMMY_HA1S[0])):
-        assert kept is not None
-        assert [subscriber.has_ha1(kept, kind) for kind in range(3)] == [
-            kept is record,
+    for stored, expected in (
+        (record, ha1s[0]),
+        (empty, DUMMY_HA1S[0]),
+        (b"nonsense", DUMMY_HA1S[0]),
+    ):
+        assert stored is not None
+        assert [subscriber.has_ha1(stored, kind) for kind in range(3)] == [
+            stored is record,
             False,
             False,
         ]
-        assert [subscriber.get_ha1(kept, kind) for kind in range(3)] == [found, *DUMMY_HA1S[1:]]
+        assert [subscriber.get_ha1(stored, kind) for kind in range(3)] == [
+            expected,
+            *DUMMY_HA1S[1:],
+        ]
 
 
 AMBIGUOUS_NAMES = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
@@ -92,7 +99,11 @@ def test_query_kinds_have_distinct_cache_keys():
     keys = {
         AliasQuery(b"a", b"b").cache_key,
         AliasQuery(b"b", b"a").cache_key,
-        *(kind(*two).cache_key for kind in (AllowedUrisQuery, AliasQuery) for two in AMBIGUOUS_NAMES),
+        *(
+            kind(*two).cache_key
+            for kind in (AllowedUrisQuery, AliasQuery)
+            for two in AMBIGUOUS_NAMES
+        ),
         AllowedUrisQuery(b"a", b"b").cache_key,
         SubscriberQuery(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).cache_key,
         SubscriberQuery(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).cache_key,
@@ -105,8 +116,8 @@ def test_query_kinds_have_distinct_cache_keys():
 
 
 @pytest.mark.parametrize(
-    ("names", "found"), [([None, b"sales", b"", b"X "], b"sales\0X "), ([], None)]
+    ("names", "expected"), [([None, b"sales", b"", b"X "], b"sales\0X "), ([], None)]
 )
-def test_empty_uri_names_are_skipped(names, found):
+def test_empty_uri_names_are_skipped(names, expected):
     rows = [[b"alice", name] for name in names]
-    assert AllowedUrisQuery(b"alice", b"example.com").encode_result_rows(rows) == found
+    assert AllowedUrisQuery(b"alice", b"example.com").encode_result_rows(rows) == expected

@@ -42,10 +42,10 @@ UNRECORDED_FIELDS_PATTERN = re.compile(
 def summarize_message(message: Message) -> str:
     """Summarise a message: method or status, CSeq, sipfrag status and media ports."""
     streams = parse_sdp(extract_sdp(message)).streams
-    places = [f"{stream.port} {stream.direction}".removesuffix(" sendrecv") for stream in streams]
-    what = message.method if message.is_request else f"{message.status}"
-    news = message.body[8:11].decode() if message.body.startswith(b"SIP/2.0 ") else ""
-    return " ".join(filter(None, [f"{what}/{message.cseq}", news, *places]))
+    media = [f"{stream.port} {stream.direction}".removesuffix(" sendrecv") for stream in streams]
+    kind = message.method if message.is_request else f"{message.status}"
+    sipfrag_status = message.body[8:11].decode() if message.body.startswith(b"SIP/2.0 ") else ""
+    return " ".join(filter(None, [f"{kind}/{message.cseq}", sipfrag_status, *media]))
 
 
 def recording_of(harness: Harness) -> list[str]:
@@ -79,14 +79,16 @@ def field_lines(fields: str) -> Iterator[str]:
 def assert_as_recorded(request: pytest.FixtureRequest, title: str, lines: list[str]) -> None:
     """Compare `lines` with a section of the test module's recording."""
     path = RECORDINGS / f"{request.path.stem.removeprefix('test_')}.txt"
-    found = "\n".join(lines)
-    assert found == recorded_section(request, path, title, found)
+    actual = "\n".join(lines)
+    assert actual == recorded_section(request, path, title, actual)
 
 
 def assert_branches_differ(received: list[Message]) -> None:
     """Assert that each branch identifies exactly one request (RFC 3261 §8.1.1.7)."""
-    asked = {(one.branch, one.method, one.cseq, one.to_tag) for one in received if one.is_request}
-    assert len(asked) == len({each[:2] for each in asked})
+    requests = {
+        (one.branch, one.method, one.cseq, one.to_tag) for one in received if one.is_request
+    }
+    assert len(requests) == len({each[:2] for each in requests})
 
 
 @pytest.fixture(autouse=True)
@@ -100,5 +102,5 @@ def _is_as_recorded(request):
         assert_branches_differ(phone.received)
         assert_sessions_continue(phone.received)
     case = getattr(request.node, "callspec", None)
-    words = [request.node.originalname, *(case.indices.values() if case else ())]
-    assert_as_recorded(request, " ".join(map(str, words)), recording_of(harness))
+    title_parts = [request.node.originalname, *(case.indices.values() if case else ())]
+    assert_as_recorded(request, " ".join(map(str, title_parts)), recording_of(harness))

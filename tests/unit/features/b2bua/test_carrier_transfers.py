@@ -49,16 +49,18 @@ def media_port_and_direction(message) -> tuple[int, str]:
     return stream.port, stream.direction
 
 
-def transfer_with_headers(headers: str, kind: type[BlindTransfer] = BlindTransfer) -> type[BlindTransfer]:
+def transfer_with_headers(
+    headers: str, kind: type[BlindTransfer] = BlindTransfer
+) -> type[BlindTransfer]:
     """Return a scenario whose carrier is trusted and adds `headers` to its INVITE."""
 
     class Scenario(kind):
-        def connect(self, said: str) -> None:
+        def connect(self, sdp: str) -> None:
             row = [b"1", b"198.51.100.7", b"32", b"0", b"any", None, b""]
             self.world.worker.features[AddressGroups].replace_entries([row])
             carrier, lines = self.carrier, f"{SDP}|{headers}"
             self.send(
-                carrier, carrier.request("INVITE", self.transferor.aor, headers=lines, body=said)
+                carrier, carrier.request("INVITE", self.transferor.aor, headers=lines, body=sdp)
             )
             self.answer(self.transferor, build_sdp(5000))
             self.send(carrier, carrier.ack(carrier.final_response()))
@@ -138,9 +140,9 @@ def test_gateway_gets_its_refer_to_and_referred_by_back(tmp_path):
 
 def test_forwarded_sdp_continues_session_after_transfer(tmp_path):
     harness = bridged(tmp_path)
-    third, carrier, held = harness.target, harness.carrier, TARGET_SDP + "a=sendonly\r\n"
+    third, carrier, hold_sdp = harness.target, harness.carrier, TARGET_SDP + "a=sendonly\r\n"
     for _ in range(2):  # the second one only refreshes the session
-        harness.send(third, third.in_dialog("INVITE", headers=SDP, body=held))
+        harness.send(third, third.in_dialog("INVITE", headers=SDP, body=hold_sdp))
         assert b"o=- 1 3 IN IP4 198.51.100.7\r\n" in carrier.last("INVITE").body
         harness.answer(carrier, CARRIER_SDP + "a=recvonly\r\n")
         assert b"o=- 1 2 IN IP4 198.51.100.7\r\n" in third.final_response().body
@@ -184,41 +186,41 @@ def test_consulted_target_is_held_again_if_transferee_rejects(tmp_path):
     assert media_port_and_direction(harness.target.last("INVITE")) == (4000, "inactive")
 
 
-@pytest.mark.parametrize(("status", "said"), [(488, ""), (200, CARRIER_SDP + "a=recvonly\r\n")])
-def test_transferee_without_usable_offer_gets_one(tmp_path, status, said):
+@pytest.mark.parametrize(("status", "sdp"), [(488, ""), (200, CARRIER_SDP + "a=recvonly\r\n")])
+def test_transferee_without_usable_offer_gets_one(tmp_path, status, sdp):
     harness = BlindTransfer(tmp_path, policy=RENEGOTIATING_POLICY)
     harness.answer(harness.target, TARGET_SDP)
-    harness.answer(harness.carrier, said, status)
+    harness.answer(harness.carrier, sdp, status)
     assert media_port_and_direction(harness.carrier.last("INVITE")) == (6000, "sendrecv")
     harness.answer(harness.carrier, CARRIER_SDP)
     assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 200 OK\r\n"
 
 
 @pytest.mark.parametrize(
-    ("headers", "shown"),
+    ("headers", "identity"),
     [
         ("Subject: none", "<sip:49301234567@example.com>"),
         (RESTRICTED, '"Anonymous" <sip:anonymous@anonymous.invalid>'),
     ],
 )
-def test_only_phones_get_connected_line_after_attended_transfer(tmp_path, headers, shown):
+def test_only_phones_get_connected_line_after_attended_transfer(tmp_path, headers, identity):
     harness = transfer_with_headers(headers, AttendedTransfer)(tmp_path)
-    assert header(harness.target.last("INVITE"), "P-Asserted-Identity") == [shown]
+    assert header(harness.target.last("INVITE"), "P-Asserted-Identity") == [identity]
     harness.answer(harness.target, TARGET_SDP)
     assert header(harness.carrier.last("INVITE"), "P-Asserted-Identity") == []
 
 
 def test_retrieving_phone_gets_connected_line(tmp_path):
     harness = ParkRetrieval(tmp_path)
-    shown = header(harness.desk.final_response(), "P-Asserted-Identity")
-    assert shown == ["<sip:49301234567@example.com>"]
+    identity = header(harness.desk.final_response(), "P-Asserted-Identity")
+    assert identity == ["<sip:49301234567@example.com>"]
 
 
 def test_refer_between_phones_is_carried_out_with_an_offer(tmp_path):
     class Internal(BlindTransfer):
-        def connect(self, said: str) -> None:
+        def connect(self, sdp: str) -> None:
             self.carrier = self.phones["101"]
-            super().connect(said)
+            super().connect(sdp)
 
     harness = Internal(tmp_path)
     assert harness.target.last("INVITE").body.decode() == CARRIER_SDP

@@ -47,7 +47,7 @@ def test_target_response_after_call_is_removed_leaks_nothing(tmp_path, status):
 def test_hold_by_replacement_worker_leaves_no_reference_cycle(tmp_path):
     harness = RandomAttendedTransfer(tmp_path, policies.transfer_cancel_on_leave)
     harness.answer(harness.target, TARGET_SDP)
-    harness.world.worker.hand_over_to_call_id_owner = lambda *told: True
+    harness.world.worker.hand_over_to_call_id_owner = lambda *notice: True
     harness.answer(harness.carrier, status=488)
     harness.world.start_worker()
     harness.advance(3)

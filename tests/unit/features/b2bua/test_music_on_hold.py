@@ -200,8 +200,8 @@ def test_second_media_server_fork_gets_ack_and_bye(tmp_path, offer, first):
     harness.answer(harness.carrier, offer, 200 if offer else 488)
     harness.send(media, media.reply(180, "INVITE"))
     answers = [
-        media.reply(200, "INVITE", headers=SDP, body=said, tag=tag)
-        for said, tag in ((first, "moh"), (MUSIC, "late"))
+        media.reply(200, "INVITE", headers=SDP, body=sdp, tag=tag)
+        for sdp, tag in ((first, "moh"), (MUSIC, "late"))
     ]
     for answer in (*answers, answers[1]):
         harness.send(media, answer)
@@ -224,15 +224,15 @@ def test_media_server_answering_after_target_gets_bye(tmp_path):
 
 def test_ack_goes_once_to_new_contact_of_transferee(tmp_path):
     harness = MusicOnHoldTransfer(tmp_path)
-    carrier, there = harness.carrier, "sip:elsewhere@198.51.100.7:5060"
+    carrier, new_contact = harness.carrier, "sip:elsewhere@198.51.100.7:5060"
     harness.answer(carrier, status=491)
     harness.advance(2)
-    harness.send(carrier, carrier.reply(200, "INVITE", SDP, contact=there, body=CARRIER_SDP))
+    harness.send(carrier, carrier.reply(200, "INVITE", SDP, contact=new_contact, body=CARRIER_SDP))
     harness.answer(harness.media, MUSIC)
     acks = [
         (one.request_uri, media_of(one.body)) for one in carrier.received if one.method == "ACK"
     ]
-    assert acks[1:] == [(there.encode(), media_of(MUSIC))]
+    assert acks[1:] == [(new_contact.encode(), media_of(MUSIC))]
 
 
 def test_transferee_hangup_ends_all_legs(tmp_path):
@@ -335,10 +335,10 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
         assert_resumed_after_crash(harness, carrier)
     harness.answer(carrier, CARRIER_SDP)
     if step == "called":
-        called = media.last("INVITE")
+        invite = media.last("INVITE")
         assert_resumed_after_crash(harness, carrier)
         harness.answer(carrier, CARRIER_SDP)
-        assert media.last("INVITE").data == called.data
+        assert media.last("INVITE").data == invite.data
     harness.answer(media, MUSIC)
     if step == "heard":
         harness.new_methods(carrier)
@@ -360,14 +360,16 @@ def test_replacement_worker_resumes_music_on_hold_at_any_step(tmp_path, step):
 class ClickToDial(Harness):
     """A click-to-dial call: a command connects 101 with 102, which answers 101's SDP offer."""
 
-    def __init__(self, directory, own: str = CARRIER_SDP, asks: bool = True) -> None:
+    def __init__(self, directory, own: str = CARRIER_SDP, renegotiates: bool = True) -> None:
         super().__init__(directory, "101", "102")
         self.first, self.second = self.phones.values()
         both = [
             B2bEntity(b"sip:%b@example.com" % name, b"For " + name) for name in (b"101", b"102")
         ]
         tracker = self.world.bridge_manager.tracker
-        dialog = create_originated_call(tracker, *both, {}, (b"one", b"two"), renegotiate=asks)
+        dialog = create_originated_call(
+            tracker, *both, {}, (b"one", b"two"), renegotiate=renegotiates
+        )
         self.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
         self.advance()
         self.answer(self.first, own)
@@ -412,7 +414,7 @@ def test_first_party_is_put_on_hold_if_second_is_slow(tmp_path, own):
 
 
 def test_first_party_gets_ack_for_each_retransmitted_2xx(tmp_path):
-    harness = ClickToDial(tmp_path, asks=False)
+    harness = ClickToDial(tmp_path, renegotiates=False)
     first = harness.first
     assert harness.received_methods(first) == ["INVITE", "ACK"]
     acknowledged = first.received[-1].data

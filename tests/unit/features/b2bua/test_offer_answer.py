@@ -54,8 +54,8 @@ def test_request_to_party_that_just_hung_up_gets_481(tmp_path):
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.send(harness.target, harness.target.in_dialog("BYE"))
-    (answer,) = harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
-    assert answer.status == 481
+    (response,) = harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
+    assert response.status == 481
 
 
 def test_retransmitted_2xx_gets_another_ack(tmp_path):
@@ -68,15 +68,15 @@ def test_retransmitted_2xx_gets_another_ack(tmp_path):
         harness.advance()
 
 
-@pytest.mark.parametrize("by", ["103", "another phone of his"])
-def test_sdp_answer_from_183_of_same_fork_is_used(tmp_path, by):
+@pytest.mark.parametrize("answering_fork", ["103", "another phone of his"])
+def test_sdp_answer_from_183_of_same_fork_is_used(tmp_path, answering_fork):
     harness = BlindTransfer(tmp_path)
-    third, tag = harness.target, by.replace(" ", "-")
+    third, tag = harness.target, answering_fork.replace(" ", "-")
     harness.send(third, third.reply(183, "INVITE", headers=SDP, body=TARGET_SDP, tag=tag))
     harness.send(third, third.reply(180, "INVITE", tag=tag))
     harness.answer(third)
     offers = {media_of(message.body) for message in harness.carrier.received if message.is_request}
-    assert offers == ({media_of(TARGET_SDP)} if by == "103" else set())
+    assert offers == ({media_of(TARGET_SDP)} if answering_fork == "103" else set())
 
 
 def test_hold_attributes_are_removed_from_offer_to_target(tmp_path):
@@ -86,7 +86,7 @@ def test_hold_attributes_are_removed_from_offer_to_target(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "said",
+    "sdp",
     [
         build_sdp(0),
         build_sdp(4000, host="0.0.0.0"),
@@ -96,8 +96,8 @@ def test_hold_attributes_are_removed_from_offer_to_target(tmp_path):
         "",
     ],
 )
-def test_unusable_transferee_sdp_leads_to_late_offer(tmp_path, said):
-    harness = BlindTransfer(tmp_path, said)
+def test_unusable_transferee_sdp_leads_to_late_offer(tmp_path, sdp):
+    harness = BlindTransfer(tmp_path, sdp)
     assert harness.target.last("INVITE").body == b""
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, CARRIER_SDP)
@@ -143,8 +143,8 @@ def test_target_that_rejects_changed_port_gets_bye(tmp_path):
     harness = BlindTransfer(tmp_path)
     harness.answer(harness.target, TARGET_SDP)
     harness.answer(harness.carrier, build_sdp(4002, "0"))
-    (answer,) = harness.send(harness.target, harness.target.in_dialog("INVITE"))[-1:]
-    assert answer.status == 491, "the server's own re-INVITE is still pending"
+    (response,) = harness.send(harness.target, harness.target.in_dialog("INVITE"))[-1:]
+    assert response.status == 491, "the server's own re-INVITE is still pending"
     harness.answer(harness.target, status=488)
     assert harness.target.last("BYE")
     assert b"488" in harness.transferor.last("NOTIFY").body
@@ -170,8 +170,8 @@ def test_replacement_worker_offers_changed_port(tmp_path, has_moved):
     harness.answer(carrier, build_sdp(4002, "0"))
     if has_moved:
         harness.answer(third, build_sdp(6002, "0", host="192.0.2.3"))
-    heard = assert_resumed_after_crash(harness, carrier if has_moved else third)
-    assert heard == (["INVITE"] if has_moved else ["ACK", "INVITE"])
+    received = assert_resumed_after_crash(harness, carrier if has_moved else third)
+    assert received == (["INVITE"] if has_moved else ["ACK", "INVITE"])
     if has_moved:
         assert_renegotiated(harness)
     else:
@@ -222,7 +222,7 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
 
 
 @pytest.mark.parametrize(
-    ("said", "same"),
+    ("sdp", "same"),
     [
         (build_sdp(4000, "0 101", "a=rtpmap:101 telephone-event/8000"), True),
         (build_sdp(4000, "8"), False),
@@ -233,8 +233,8 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
         (build_sdp(4000, "0").replace("AVP", "AVPF"), False),
     ],
 )
-def test_sdp_matches_what_target_was_offered(said, same):
-    assert is_sdp_compatible(said.encode(), CARRIER_SDP.encode(), TARGET_SDP.encode()) == same
+def test_sdp_matches_what_target_was_offered(sdp, same):
+    assert is_sdp_compatible(sdp.encode(), CARRIER_SDP.encode(), TARGET_SDP.encode()) == same
 
 
 @pytest.mark.parametrize(("chosen", "same"), [(0, True), (6002, False)])
@@ -291,8 +291,8 @@ def test_hold_is_lifted_when_transfer_fails(tmp_path, status):
 def test_hold_sdp_keeps_line_order():
     """The attributes of a media section follow its connection line (RFC 8866 §5)."""
     audio, video = b"m=audio 1 RTP/AVP 0\r\nc=IN IP4 1.1.1.1\r\n", b"m=video 0 RTP/AVP 34"
-    held = inactive_sdp(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
-    assert held == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
+    hold_sdp = inactive_sdp(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
+    assert hold_sdp == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
     assert inactive_sdp((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
 
 
@@ -302,9 +302,9 @@ def test_only_changed_address_or_port_counts_as_moved():
         assert has_media_address_changed(build_sdp(1).encode(), other.encode())
 
 
-@pytest.mark.parametrize("said", ["", CARRIER_SDP])
-def test_target_2xx_without_sdp_gets_bye(tmp_path, said):
-    harness = BlindTransfer(tmp_path, said)
+@pytest.mark.parametrize("sdp", ["", CARRIER_SDP])
+def test_target_2xx_without_sdp_gets_bye(tmp_path, sdp):
+    harness = BlindTransfer(tmp_path, sdp)
     harness.answer(harness.target)
     assert harness.new_methods(harness.target) == ["ACK", "BYE"]
     assert harness.new_methods(harness.carrier) == []
@@ -314,21 +314,21 @@ def test_target_2xx_without_sdp_gets_bye(tmp_path, said):
 
 @pytest.mark.parametrize("policy", [None, RENEGOTIATING_POLICY])
 @pytest.mark.parametrize(
-    ("status", "said"), [(200, ""), (488, ""), (488, CARRIER_SDP), (300, CARRIER_SDP)]
+    ("status", "sdp"), [(200, ""), (488, ""), (488, CARRIER_SDP), (300, CARRIER_SDP)]
 )
-def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy, status, said):
+def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy, status, sdp):
     """The transfer target has already answered, and the transferor keeps the original call."""
     harness = BlindTransfer(tmp_path, policy=policy)
     harness.answer(harness.target, TARGET_SDP)
     if policy:  # the offerless re-INVITE is followed by one with the target's SDP
-        harness.answer(harness.carrier, said, status)
+        harness.answer(harness.carrier, sdp, status)
         assert harness.new_methods(harness.carrier) == ["INVITE", "ACK", "INVITE"]
         assert media_of(harness.carrier.last("INVITE").body) == media_of(TARGET_SDP)
         harness.received_counts[harness.carrier.name] -= 1
-    harness.answer(harness.carrier, said, status)
+    harness.answer(harness.carrier, sdp, status)
     assert harness.new_methods(harness.target) == ["ACK", "BYE"]
-    told = 488 if status == 200 else status
-    assert b" %d " % told in harness.transferor.last("NOTIFY").body
+    notified_status = 488 if status == 200 else status
+    assert b" %d " % notified_status in harness.transferor.last("NOTIFY").body
     assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"], "a rejection carries no offer"
     assert harness.new_methods(harness.transferor) == ["NOTIFY"]
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
@@ -374,10 +374,10 @@ def test_second_fork_of_target_gets_bye_at_any_step(tmp_path, status):
     if status:
         harness.answer(harness.carrier, CARRIER_SDP, status)
     harness.send(third, late), harness.advance()
-    heard = [
+    received = [
         (message.method, message.body) for message in third.received if message.to_tag == b"late"
     ]
-    assert heard == [("ACK", b""), ("BYE", b"")]
+    assert received == [("ACK", b""), ("BYE", b"")]
 
 
 def test_redirect_not_followed_by_policy_ends_transfer(tmp_path):

@@ -44,7 +44,7 @@ def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("said", "own"),
+    ("sdp", "own"),
     [
         (CARRIER_SDP, build_sdp(5000, "9")),
         (CARRIER_SDP, build_sdp(5000) + "m=video 7000 RTP/AVP 34\r\n"),
@@ -53,8 +53,8 @@ def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
         (build_sdp(4000, more="a=crypto:1"), build_sdp(5000, more="a=crypto:1")),
     ],
 )
-def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
-    harness = ParkRetrieval(tmp_path, said, own)
+def test_incompatible_sdp_is_renegotiated(tmp_path, sdp, own):
+    harness = ParkRetrieval(tmp_path, sdp, own)
     desk, carrier = harness.desk, harness.carrier
     answer = desk.final_response().body
     assert parse_sdp(answer).streams[0].port == 9
@@ -111,10 +111,10 @@ def test_replacement_worker_continues_retrieval(tmp_path):
 class LostRetrieval(ParkRetrieval):
     """A retrieval in which the parked call's worker crashes as it is notified of the retriever."""
 
-    def call(self, phone, said: str) -> None:
+    def call(self, phone, sdp: str) -> None:
         if phone is self.desk:
-            self.world.worker.hand_over_to_call_id_owner = lambda *told: True
-        super().call(phone, said)
+            self.world.worker.hand_over_to_call_id_owner = lambda *notice: True
+        super().call(phone, sdp)
 
 
 def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
@@ -135,11 +135,11 @@ def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
 class LateRetrieval(ParkRetrieval):
     """A retrieval in which the parked caller hangs up before the retriever's ACK arrives."""
 
-    def call(self, phone, said: str) -> None:
+    def call(self, phone, sdp: str) -> None:
         if phone is self.carrier:
-            super().call(phone, said)
+            super().call(phone, sdp)
             return
-        self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
+        self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp))
         self.send(self.carrier, self.carrier.in_dialog("BYE"))
         self.send(phone, phone.ack(phone.final_response()))
         self.advance(1)
@@ -153,13 +153,13 @@ def test_retriever_gets_bye_if_parked_caller_has_hung_up(tmp_path):
 class ConcurrentRetrieval(ParkRetrieval):
     """A retrieval in which a second phone calls the slot before the first retriever's ACK."""
 
-    def call(self, phone, said: str) -> None:
+    def call(self, phone, sdp: str) -> None:
         if phone is self.carrier:
-            super().call(phone, said)
+            super().call(phone, sdp)
             return
         self.late = self.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
         for each in (phone, self.late):
-            self.send(each, each.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
+            self.send(each, each.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp))
         for each in (phone, self.late):
             self.send(each, each.ack(each.final_response()))
         self.advance(1)
@@ -197,8 +197,8 @@ class AttendedPark(AttendedTransfer):
         if callee is not self.target:
             super().call(caller, callee, offer, answer, **options)
             return
-        place = caller.request("INVITE", "sip:701@example.com", headers=SDP, body=offer, **options)
-        self.send(caller, place)
+        invite = caller.request("INVITE", "sip:701@example.com", headers=SDP, body=offer, **options)
+        self.send(caller, invite)
         self.send(caller, caller.ack(caller.final_response()))
 
 
@@ -223,12 +223,12 @@ def call_parking_slot(harness: Harness) -> DeskPhone:
 
 def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
     """Assert that the parked caller is bridged to `desk` within five seconds."""
-    said = {desk: DESK_SDP, harness.carrier: CARRIER_SDP}
+    sdp_by_phone = {desk: DESK_SDP, harness.carrier: CARRIER_SDP}
     done = {each.branch for each in harness.carrier.received}
     for _ in range(5):
         NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
         harness.advance(1)
-        for phone, text in said.items():
+        for phone, text in sdp_by_phone.items():
             messages = [
                 each for each in phone.received if each.is_request and each.method == "INVITE"
             ]
@@ -239,15 +239,15 @@ def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
     assert desk.received[-1].method == "INFO"
 
 
-@pytest.mark.parametrize("then", ["answers", "is silent", "a worker dies"])
-def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, then):
+@pytest.mark.parametrize("parker_action", ["answers", "is silent", "a worker dies"])
+def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, parker_action):
     harness = AttendedPark(tmp_path, policy=POLICY)
     harness.answer(harness.carrier, CARRIER_SDP)
     assert harness.transferor.last("BYE")
     desk = call_parking_slot(harness)
-    if then == "answers":
+    if parker_action == "answers":
         harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
-    elif then == "a worker dies":
+    elif parker_action == "a worker dies":
         harness.world.start_worker()
     assert_retrieved(harness, desk)
 
@@ -278,10 +278,10 @@ def test_no_recall_while_park_is_still_in_progress(tmp_path):
             await parking_slots(request)
 
     harness, Harness.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
-    for called in ([], ["INVITE"]):
+    for methods in ([], ["INVITE"]):
         NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
         harness.advance(1)
-        assert harness.new_methods(harness.target) == called
+        assert harness.new_methods(harness.target) == methods
         harness.answer(harness.carrier, CARRIER_SDP)
 
 
@@ -291,8 +291,10 @@ class MediaServerPark(AttendedTransfer):
     def consult(self, **options: str) -> Message:
         line = self.line
         media = self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
-        place = line.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP, **options)
-        self.send(line, place)
+        invite = line.request(
+            "INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP, **options
+        )
+        self.send(line, invite)
         self.send(media, media.reply(200, "INVITE", headers=SDP, body=build_sdp(7000)))
         self.send(line, line.ack(line.final_response()))
         return line.final_response()
@@ -310,7 +312,7 @@ BOB = b"sip:bob@example.com"
 
 
 @pytest.mark.parametrize(
-    ("record", "who"),
+    ("record", "recall_target"),
     [
         (
             DialogRecord(b"", from_uri=BOB, transferred_by=b"carol@example.com"),
@@ -321,9 +323,9 @@ BOB = b"sip:bob@example.com"
         (DialogRecord(b"", from_uri=BOB, bridge_state=Bridge(has_caller_left=1).encode()), BOB),
     ],
 )
-def test_recall_target_of_parked_call(record, who):
+def test_recall_target_of_parked_call(record, recall_target):
     """After an attended park, the recall goes to the party that first called the slot."""
-    assert parking_user_uri(record) == who
+    assert parking_user_uri(record) == recall_target
 
 
 def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
@@ -397,10 +399,10 @@ def test_sdp_with_other_media_type_or_profile_is_not_an_answer(old, new):
 
 
 def test_no_recall_after_caller_parked_at_media_server_hangs_up(tmp_path):
-    flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
+    flow, with_sdp = Flow(tmp_path), f'headers="{SDP}" body=media'
     flow.run(["world policy=park_with_music dialogs=99", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060", "phone moh 192.0.2.9:5060"])
-    flow.run([f"invite alice 799 {said}", f"reply moh 200 {said}", "ack alice"])
+    flow.run([f"invite alice 799 {with_sdp}", f"reply moh 200 {with_sdp}", "ack alice"])
     sent = flow.run(["bye alice", "wait 0"])
     assert [line.partition(" sip")[0] for line in sent] == ["moh <- BYE"]
 
@@ -411,13 +413,13 @@ def test_parked_call_times_out_after_given_seconds(tmp_path):
 
     harness = Harness(tmp_path, "101", policy=with_registrar(policy))
     phone = call_parking_slot(harness)
-    for seconds, asked in ((4, []), (1, ["BYE"])):
+    for seconds, methods in ((4, []), (1, ["BYE"])):
         (
             harness.world.wait(seconds),
             NotifyingSweep(harness.world.bridge_manager).process_due_dialogs(),
         )
         harness.advance()
-        assert [message.method for message in phone.received if message.is_request] == asked
+        assert [message.method for message in phone.received if message.is_request] == methods
 
 
 def test_leaving_a_slot_keeps_other_profiles(tmp_path):

@@ -85,14 +85,16 @@ def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, befo
 
 
 @pytest.mark.parametrize(
-    ("reason", "code", "told"),
+    ("reason", "code", "status_line"),
     [
         (EndReason.SETUP_TIMEOUT, 408, b"487 Request Terminated"),
         (EndReason.FAILED, 0, b"487 Request Terminated"),  # the policy has dropped it
         (EndReason.FAILED, 300, b"300 Multiple Choices"),
     ],
 )
-def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason, code, told):
+def test_transferor_is_notified_of_failure_missed_by_its_worker(
+    tmp_path, reason, code, status_line
+):
     """The call to the transfer target ends while the worker crashes."""
     harness = RandomTransfer(tmp_path, policies.transfer_renegotiate)
     bridge_manager = harness.world.bridge_manager
@@ -104,7 +106,7 @@ def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason
     )
     harness.world.start_worker()
     harness.sweep_three_times()
-    assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
+    assert harness.transferor.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % status_line
 
 
 def test_request_in_ended_call_gets_481(tmp_path):
@@ -121,10 +123,10 @@ def test_request_in_ended_call_gets_481(tmp_path):
 def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
     """The transferor has hung up. The seed gives the call a media relay."""
     harness = RandomAttendedTransfer(tmp_path, policies.transfer_renegotiate, random.Random(1))
-    told = harness.relays.relay.command_log
-    before = len(told)
+    commands = harness.relays.relay.command_log
+    before = len(commands)
     harness.hang_up("102"), harness.advance()
-    assert [each.split()[0] for each in told[before:]] == ["play"]
+    assert [each.split()[0] for each in commands[before:]] == ["play"]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -139,11 +141,13 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     assert not harness.world.bridge_manager.target_offer_reinvites, "no offer request is left over"
     assert all(talks.get(other, name) == name for name, other in talks.items())
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
-    engine = harness.relays and harness.relays.relay
-    told = zip(engine.command_log, engine.commands, strict=True) if engine else ()
-    told = [what + " exactly" * (b"endpoint-learning" in command) for what, command in told]
+    relay = harness.relays and harness.relays.relay
+    commands = zip(relay.command_log, relay.commands, strict=True) if relay else ()
+    commands = [
+        summary + " exactly" * (b"endpoint-learning" in command) for summary, command in commands
+    ]
     lines = [f"event: {each}" for each in steps] + recording_of(harness)
-    lines += [f"relay: {each}" for each in told]
+    lines += [f"relay: {each}" for each in commands]
     assert_as_recorded(request, f"seed {seed:03}", lines)
     for _ in range(5):  # from here on no phone sends anything
         harness.world.wait(50)

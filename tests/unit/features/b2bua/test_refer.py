@@ -21,7 +21,7 @@ def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
 
 
 @pytest.mark.parametrize(
-    ("targets", "wish"),
+    ("targets", "expected"),
     [
         (["<sip:carol@else.example>"], ReferTarget(b"sip:carol@else.example")),
         (
@@ -49,15 +49,15 @@ def refer(*targets: str, to: bytes = b"<sip:bob@example.com>") -> Message:
         ([], None),
     ],
 )
-def test_transfer_target_is_parsed_from_refer_to(targets, wish):
+def test_transfer_target_is_parsed_from_refer_to(targets, expected):
     """A phone's own host in Refer-To stands for the local domain; other hosts are kept."""
-    assert parse_refer_to(refer(*targets), Domains([b"example.com"])) == wish
-    uri = targets[0].strip("<>").partition("?")[0].encode() if wish else b""
+    assert parse_refer_to(refer(*targets), Domains([b"example.com"])) == expected
+    uri = targets[0].strip("<>").partition("?")[0].encode() if expected else b""
     if uri.startswith(b"tel:"):
         other = parse_refer_to(refer(*targets), Domains([b"other.example"]))
         assert other == ReferTarget(b"sip:123@other.example")
     elif b"192.0.2.1" in uri:
-        assert parse_refer_to(refer(*targets), Domains([b"other.example"])) == wish._replace(
+        assert parse_refer_to(refer(*targets), Domains([b"other.example"])) == expected._replace(
             uri=uri
         )
 
@@ -85,7 +85,7 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
 
 
 @pytest.mark.parametrize(
-    ("side", "said", "is_followed"),
+    ("side", "contact", "is_followed"),
     [
         (Leg(b"b", contact=PRIVATE), PUBLIC, True),
         (Leg(b"b", contact=PRIVATE), OTHER, True),
@@ -96,12 +96,12 @@ PUBLIC, PRIVATE, OTHER = b"sip:b@93.184.216.1", b"sip:b@10.0.0.1", b"sip:b@10.0.
         (Leg(b"b", contact=PUBLIC), b"nonsense", False),
     ],
 )
-def test_remote_target_is_updated_only_to_reachable_contact(side, said, is_followed):
+def test_remote_target_is_updated_only_to_reachable_contact(side, contact, is_followed):
     record, before = DialogRecord(b"x\0a", callees=[side]), side.contact
     record.caller.contact = PRIVATE
     assert not update_remote_target(record, CallEndpoint(record.key, b"", b"unknown", True), OTHER)
     assert (
-        update_remote_target(record, CallEndpoint(record.key, b"", b"b", False), said)
+        update_remote_target(record, CallEndpoint(record.key, b"", b"b", False), contact)
         == is_followed
     )
-    assert side.contact == (said if is_followed else before)
+    assert side.contact == (contact if is_followed else before)

@@ -21,19 +21,21 @@ async def on_request(request):
 """
 
 
-@pytest.mark.parametrize("home", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"])
-def test_transferor_authenticates_and_is_billed(tmp_path, home):
+@pytest.mark.parametrize(
+    "from_address", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"]
+)
+def test_transferor_authenticates_and_is_billed(tmp_path, from_address):
     """In a call from a carrier, the transferor's URI may use the server's address or a number."""
     (tmp_path / "sipherd.toml").write_text('[auth]\nrealm = "office"\n')
-    ours = {"domains": ["example.com"], "listeners": ["192.0.2.100:5060"]}
-    call = Call(home, settings=tmp_path / "sipherd.toml", **ours)
+    options = {"domains": ["example.com"], "listeners": ["192.0.2.100:5060"]}
+    call = Call(from_address, settings=tmp_path / "sipherd.toml", **options)
     accepted, datagram = call.refer("sip:carol@example.com", 11, refer_credentials(call, 11))
     assert (accepted.message.status, datagram.message.method) == (202, "NOTIFY")
     assert (datagram.to.hostport, datagram.header("Event")) == (b"192.0.2.1:5060", "refer;id=11")
     (invite,) = call.kit.advance(0)
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     assert invite.header("From").startswith(f"<{EXTERNAL_URI}>;tag=")
-    assert invite.header("Referred-By") == f"<sip:{home}>"
+    assert invite.header("Referred-By") == f"<sip:{from_address}>"
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
     call.kit.world.start_worker()
@@ -62,8 +64,8 @@ def test_callee_cannot_bill_transfer_to_caller():
 @pytest.mark.parametrize("group", [0, 1, None])
 def test_refer_from_trusted_pbx_address_needs_no_password(group):
     """The PBX is listed in an address group or configured as a gateway."""
-    known = {"offices": {"members": {"one": {"uri": "sip:192.0.2.1"}}}}
-    call = Call(gateways=known if group is None else None)
+    gateways = {"offices": {"members": {"one": {"uri": "sip:192.0.2.1"}}}}
+    call = Call(gateways=gateways if group is None else None)
     if group is not None:
         call.kit.add_address(group, "192.0.2.1")
     accepted, _ = call.refer("sip:carol@example.com", 10)
@@ -85,8 +87,8 @@ def test_second_refer_during_transfer_gets_491():
 
 @pytest.mark.parametrize("to", ["mailto:carol@example.com", "sip:carol@example.com;method=BYE"])
 def test_unsupported_refer_to_gets_400(to):
-    (answer,) = Call().refer(to, 10)
-    assert answer.message.status == 400
+    (response,) = Call().refer(to, 10)
+    assert response.message.status == 400
 
 
 def test_target_sees_transferee_display_name_known_to_transferor():
@@ -116,8 +118,8 @@ def test_refer_in_ended_call_gets_481():
     call = Call().trust_callee()
     (bye,) = call.kit.follow_up(call.answer, "BYE")
     call.kit.answer(bye, 200)
-    (answer,) = call.refer("sip:carol@example.com", 10, by_callee=True)
-    assert answer.message.status == 481
+    (response,) = call.refer("sip:carol@example.com", 10, by_callee=True)
+    assert response.message.status == 481
 
 
 def test_policy_runs_again_when_transfer_target_redirects(tmp_path):
@@ -126,10 +128,10 @@ def test_policy_runs_again_when_transfer_target_redirects(tmp_path):
     for number, name in enumerate(("bob", "carol", "dave"), 2):
         kit.register(f"sip:{name}@example.com", f"sip:{name}@192.0.2.{number}:5060")
     *_, invite = kit.request("INVITE", "sip:bob@example.com")
-    (answer,) = kit.answer(invite, 200)
-    kit.follow_up(answer, "ACK")
+    (response,) = kit.answer(invite, 200)
+    kit.follow_up(response, "ACK")
     alice = ScriptedPhone("alice", address("192.0.2.1:5060"))
-    alice.enter_dialog(answer.message, caller=True)
+    alice.enter_dialog(response.message, caller=True)
     refer = alice.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>", cseq="9")
     kit.receive(refer, source=alice.address)
     (called,) = kit.advance(0)

@@ -38,7 +38,7 @@ ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
 
 
 @pytest.mark.parametrize(
-    ("called", "methods", "takes"),
+    ("callee", "methods", "supports_refer"),
     [
         (BOB, "INVITE, ACK, BYE", False),
         (BOB, "INVITE, ACK, BYE, REFER", True),
@@ -47,27 +47,27 @@ ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
     ],
 )
 def test_phone_supports_methods_from_allow_of_its_register(
-    tmp_path: Path, called, methods, takes
+    tmp_path: Path, callee, methods, supports_refer
 ) -> None:
     (tmp_path / "routing.py").write_text(POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.world.worker.features[CallTracker].stores_sdp = True
-    for user, place in (("alice", ALICE), ("bob", BOB)):
-        registration = ScriptedPhone(user, address(place)).register(headers=f"Allow: {methods}")
-        kit.receive(registration, source=place)
-    alice, bob = ScriptedPhone("alice", address(ALICE)), ScriptedPhone("bob", address(called))
-    uri = "sip:bob@example.com" if called == BOB else "sip:+4930@example.com"
+    for user, source in (("alice", ALICE), ("bob", BOB)):
+        registration = ScriptedPhone(user, address(source)).register(headers=f"Allow: {methods}")
+        kit.receive(registration, source=source)
+    alice, bob = ScriptedPhone("alice", address(ALICE)), ScriptedPhone("bob", address(callee))
+    uri = "sip:bob@example.com" if callee == BOB else "sip:+4930@example.com"
     for sent in kit.receive(alice.request("INVITE", uri), source=ALICE):
         bob.received += [sent.message] if sent.message.is_request else []
     for sent in kit.receive(
-        bob.reply(200, "INVITE", contact=bob.contact + ";line=2"), source=called
+        bob.reply(200, "INVITE", contact=bob.contact + ";line=2"), source=callee
     ):
         alice.received.append(sent.message)
     kit.receive(alice.ack(alice.final_response()), source=ALICE)
-    answers = [kit.receive(alice.in_dialog("REFER"), source=ALICE)[-1].message.status]
-    if called == BOB:  # also test the opposite direction
-        answers.append(kit.receive(bob.in_dialog("REFER"), source=BOB)[-1].message.status)
-    assert set(answers) == {200 if takes else 405}
+    responses = [kit.receive(alice.in_dialog("REFER"), source=ALICE)[-1].message.status]
+    if callee == BOB:  # also test the opposite direction
+        responses.append(kit.receive(bob.in_dialog("REFER"), source=BOB)[-1].message.status)
+    assert set(responses) == {200 if supports_refer else 405}
 
 
 def withhold(record) -> None:
@@ -79,7 +79,7 @@ def withhold(record) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "takes"),
+    ("change", "supports_refer"),
     [
         (lambda record: None, True),
         (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
@@ -88,7 +88,7 @@ def withhold(record) -> None:
         (lambda record: record_party_left(record, CallEndpoint(record.key, b"", b"", True)), False),
     ],
 )
-def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, takes) -> None:
+def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, supports_refer) -> None:
     call = Call()
     for contact in ("sip:alice@192.0.2.8", call.alice.contact, "sip:alice@192.0.2.9"):
         call.kit.register("sip:alice@example.com", contact)
@@ -99,4 +99,4 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, take
         find_leg_offset(dialog.encoded_record, record.callees[0].tag),
         False,
     )
-    assert OtherSide(world.worker, dialog).takes("REFER") == takes
+    assert OtherSide(world.worker, dialog).takes("REFER") == supports_refer

@@ -123,8 +123,8 @@ def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
 def test_bridged_request_uses_route_set_of_other_leg(tmp_path):
     harness = BlindTransfer(tmp_path)
     third, edge = harness.target, b"<sip:192.0.2.3;lr>"
-    answer = third.reply(200, "INVITE", SDP, body=TARGET_SDP)
-    harness.send(third, answer.replace(b"Record-Route: ", b"Record-Route: %b, " % edge, 1))
+    response = third.reply(200, "INVITE", SDP, body=TARGET_SDP)
+    harness.send(third, response.replace(b"Record-Route: ", b"Record-Route: %b, " % edge, 1))
     harness.advance()
     harness.answer(harness.carrier, CARRIER_SDP)
     harness.send(harness.carrier, harness.carrier.in_dialog("INFO"))
@@ -190,17 +190,17 @@ def test_2xx_for_call_lost_in_worker_crash_gets_ack_and_bye(tmp_path):
     """The BYE waits five seconds, during which the replacement worker may resume the call."""
     harness = LoopbackTransfer(tmp_path)
     third, carrier = harness.target, harness.carrier
-    ringing, answer = third.reply(180, "INVITE"), third.reply(200, "INVITE", SDP, body=TARGET_SDP)
+    ringing, response = third.reply(180, "INVITE"), third.reply(200, "INVITE", SDP, body=TARGET_SDP)
     harness.world.start_worker()
     harness.send(carrier, carrier.in_dialog("BYE"))
     harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
     for seconds in (4.9, 0.2):
-        assert harness.respond_again(third, answer) == []
+        assert harness.respond_again(third, response) == []
         harness.world.wait(seconds)
-    elsewhere = answer.replace(b" 200 ", b" 300 ", 1)
-    for other in (ringing, elsewhere, answer.replace(b"1 INVITE", b"1 INFO")):
+    elsewhere = response.replace(b" 200 ", b" 300 ", 1)
+    for other in (ringing, elsewhere, response.replace(b"1 INVITE", b"1 INFO")):
         assert harness.respond_again(third, other) == []
-    assert harness.respond_again(third, answer) == ["ACK", "BYE"]
+    assert harness.respond_again(third, response) == ["ACK", "BYE"]
 
 
 def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
@@ -228,8 +228,8 @@ def test_refer_retransmitted_after_crash_does_not_revive_subscription(tmp_path):
     harness.answer(harness.target, status=486)
     last = second.last("NOTIFY").data
     harness.world.start_worker()
-    answer, *messages = harness.send(second, refer)
-    assert (answer.status, [message.data for message in messages]) == (202, [last])
+    response, *messages = harness.send(second, refer)
+    assert (response.status, [message.data for message in messages]) == (202, [last])
 
 
 def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
@@ -237,8 +237,8 @@ def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
     assert harness.world.worker.counters.get(TRANSFERS) == 1
     harness.world.start_worker()
     counted = harness.world.worker.counters.get(TRANSFERS)
-    answer, *_ = harness.send(harness.transferor, harness.transferor.last_sent("REFER"))
-    assert (answer.status, harness.world.worker.counters.get(TRANSFERS)) == (202, counted)
+    response, *_ = harness.send(harness.transferor, harness.transferor.last_sent("REFER"))
+    assert (response.status, harness.world.worker.counters.get(TRANSFERS)) == (202, counted)
 
 
 def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):

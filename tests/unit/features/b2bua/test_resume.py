@@ -139,9 +139,9 @@ def test_unauthenticated_from_identity_is_not_billed():
 def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
-    ours = CallEndpoint(record.key, b"", b"b", is_caller)
+    endpoint = CallEndpoint(record.key, b"", b"b", is_caller)
     user = resume.billed_user_for_transfer_command(
-        PolicyKit().world.worker, [(record, ours.other_party_endpoint), (record, ours)]
+        PolicyKit().world.worker, [(record, endpoint.other_party_endpoint), (record, endpoint)]
     )
     assert user.aor == b"bob@example.com"
 
@@ -210,10 +210,10 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
         lambda record: not change(record, record.callees[0])
     )
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
-    found = find_consultation_call(
+    consultation = find_consultation_call(
         bridge_manager, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
     )
-    assert (found and found[0]) == (
+    assert (consultation and consultation[0]) == (
         CallEndpoint(before.key, before.did.encode(), leg.tag, True) if is_it else None
     )
 
@@ -254,15 +254,15 @@ def test_local_party_of_the_two_is_billed(first):
     both = B2bEntity(first, b""), B2bEntity(b"sip:c%61rol@192.0.2.100", b"")
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
-    called = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
-    assert [*map(str, kit.world.collect())] == called * (first == ABROAD)
+    invites = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
+    assert [*map(str, kit.world.collect())] == invites * (first == ABROAD)
     assert bridge_manager.load_dialog(dialog.key).record().forwarded_by == b"carol@example.com"
 
 
 @pytest.mark.parametrize(
-    ("status", "heard"), [(300, ["ACK"]), (486, ["ACK"]), (200, ["ACK", "BYE"])]
+    ("status", "methods"), [(300, ["ACK"]), (486, ["ACK"]), (200, ["ACK", "BYE"])]
 )
-def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
+def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     """A 2xx without SDP also counts as a failure, because no media could be set up."""
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
@@ -272,7 +272,7 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = kit.world.collect()
     sent = kit.answer(invite, status) + kit.advance(1)
-    assert [each.message.method for each in sent][: len(heard)] == heard
+    assert [each.message.method for each in sent][: len(methods)] == methods
     assert {each.to.host for each in sent} == {b"192.0.2.3"}
     assert bridge_manager.load_dialog(dialog.key).record().state == DialogState.DELETED
     assert not bridge_manager.load_dialog(dialog.key).record().transfer_state
@@ -292,7 +292,7 @@ def test_worker_that_owns_call_is_notified_to_continue():
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
     brought: list[tuple[int, bytes, bytes]] = []
-    worker.hand_over_to_call_id_owner = lambda *what: not brought.append(what)
+    worker.hand_over_to_call_id_owner = lambda *notice: not brought.append(notice)
     bridge_manager.notify_owning_worker(dialog.key)
     assert kit.world.collect() == []
     ((listener, _, data),) = brought
@@ -313,16 +313,16 @@ def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     """A crash after the phone has rung for a while is not attributed to the call."""
     kit = Call().kit
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    key, called = (
+    key, invites = (
         create_originated_call(kit.world.bridge_manager.tracker, *both, {}, (b"one", b"two")).key,
         [],
     )
     for _ in range(5):
         kit.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(key)
-        called.append(any(datagram.line.startswith("INVITE") for datagram in kit.world.collect()))
+        invites.append(any(datagram.line.startswith("INVITE") for datagram in kit.world.collect()))
         kit.advance(rings_s)
         kit.world.start_worker()
-    assert called == [True] * 3 + [rings_s > 0] * 2
+    assert invites == [True] * 3 + [rings_s > 0] * 2
 
 
 def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
@@ -347,10 +347,10 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
     flow.run(["reply carol 180", "wait 0", "crash", "wait 3", "sweep", "wait 0"])
     assert seen == [(1, 5070, b"bob@example.com")] * 2
     assert flow.phones["bob"].last("NOTIFY").body == b"SIP/2.0 180 Answer\r\n"
-    said = 'headers="Content-Type: application/sdp" body=media'
-    flow.run([f"reply carol 200 {said}", "wait 0"])
+    with_sdp = 'headers="Content-Type: application/sdp" body=media'
+    flow.run([f"reply carol 200 {with_sdp}", "wait 0"])
     ack = "carol <- ACK sip:carol@192.0.2.3:5060 [vias 1, mf 70] from 192.0.2.100:5070"
-    assert ack in flow.run([f"reply alice 200 {said}"])
+    assert ack in flow.run([f"reply alice 200 {with_sdp}"])
 
 
 def test_account_billed_for_either_bridged_leg_is_used():
@@ -369,7 +369,7 @@ def test_first_2xx_to_ping_updates_remote_target():
     """RFC 3261 §12.2.1.2."""
     call = Call()
     (before,) = call.records()
-    (leg,), places = before.callees, []
+    (leg,), targets = before.callees, []
     ping = SessionRefreshResponseHandler(
         call.kit.world.bridge_manager, CallEndpoint(before.key, b"", leg.tag, False)
     )
@@ -378,8 +378,8 @@ def test_first_2xx_to_ping_updates_remote_target():
         ping.on_response(
             with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name})
         )
-        places.append(call.records()[0].callees[0].contact)
-    assert places == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
+        targets.append(call.records()[0].callees[0].contact)
+    assert targets == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
 
 
 def test_media_server_may_be_a_user_and_uses_listener_of_refer(tmp_path):

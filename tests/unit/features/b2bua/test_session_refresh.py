@@ -37,18 +37,18 @@ class SessionTimerTransfer(RandomTransfer):
         super().__init__(directory, standing)
         self.respond("103", 180)
 
-    def connect(self, said: str) -> None:
+    def connect(self, sdp: str) -> None:
         self.relays = FakeRelaySet(self.world) if self.has_relay else None
         carrier, second, lines = self.carrier, self.transferor, f"{SDP}|{TIMER}"
-        self.send(carrier, carrier.request("INVITE", second.aor, headers=lines, body=said))
+        self.send(carrier, carrier.request("INVITE", second.aor, headers=lines, body=sdp))
         self.send(second, second.reply(200, "INVITE", headers=lines, body=SDP_BY_PARTY["102"]))
         self.send(carrier, carrier.ack(carrier.final_response()))
 
-    def accept(self, name: str, said: str) -> None:
+    def accept(self, name: str, sdp: str) -> None:
         """Answer the last INVITE of phone `name`, making the proxy the refresher."""
         phone, lines = self.phones[name], f"{SDP}|Session-Expires: 90;refresher=uac"
         self.responded.add((phone.last("INVITE").branch, "INVITE"))
-        self.send(phone, phone.reply(200, "INVITE", headers=lines, body=said))
+        self.send(phone, phone.reply(200, "INVITE", headers=lines, body=sdp))
 
     def methods_after(self, seconds: float) -> list[str]:
         """Advance `seconds` and return the methods that the carrier receives."""
@@ -74,15 +74,15 @@ def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answe
     carrier = harness.carrier
     for name in answers:
         harness.respond(name)
-    heard = [message.body for message in carrier.received if message.body][-1]
+    bodies = [message.body for message in carrier.received if message.body][-1]
     assert harness.methods_after(38) == []
     assert harness.methods_after(7) == ["INVITE"]
-    assert carrier.last("INVITE").body == heard
+    assert carrier.last("INVITE").body == bodies
     assert carrier.last("INVITE").named(b"Session-Expires") == [b"90;refresher=uac"]
     harness.respond("103")
-    assert carrier.last("INVITE").body == heard
+    assert carrier.last("INVITE").body == bodies
     harness.respond("carrier")
-    assert carrier.last("INVITE").body != heard
+    assert carrier.last("INVITE").body != bodies
 
 
 @pytest.mark.parametrize(("status", "seconds"), [(200, 45), (488, 45), (491, 5), (481, 0)])
@@ -154,7 +154,7 @@ def test_media_server_and_target_wait_for_pending_refresh(tmp_path):
 
 def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     harness = SessionTimerTransfer(tmp_path, policies.transfer_cancel_on_leave)
-    carrier, called = harness.carrier, harness.target.last("INVITE")
+    carrier, invite = harness.carrier, harness.target.last("INVITE")
     lines = f"{SDP}|{TIMER}"
     harness.send(
         carrier, carrier.in_dialog("INVITE", headers=lines, body=sdp_with_new_port("carrier"))
@@ -162,20 +162,22 @@ def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     harness.respond("102")
     harness.world.start_worker()
     harness.sweep_three_times()
-    assert {one.body for one in harness.target.received if one.is_request} == {called.body}
+    assert {one.body for one in harness.target.received if one.is_request} == {invite.body}
 
 
 def assert_refreshed(harness: SessionTimerTransfer, *names: str) -> None:
     """Assert that at half the session interval each phone gets a re-INVITE with its last SDP."""
     phones = [harness.phones[name] for name in names]
-    heard = [[message.body for message in phone.received if message.body][-1] for phone in phones]
+    bodies = [[message.body for message in phone.received if message.body][-1] for phone in phones]
     assert harness.methods_after(45) == ["INVITE"]
-    for name, phone, text in zip(names, phones, heard, strict=True):
+    for name, phone, text in zip(names, phones, bodies, strict=True):
         assert (harness.pending_methods(name), phone.last("INVITE").body) == (["INVITE"], text)
         harness.accept(name, SDP_BY_PARTY[name])
 
 
-def complete_transfer(directory, renegotiate: bool = False, has_relay: bool = False) -> SessionTimerTransfer:
+def complete_transfer(
+    directory, renegotiate: bool = False, has_relay: bool = False
+) -> SessionTimerTransfer:
     """Bridge the carrier to 103, which does not support UPDATE either."""
 
     async def policy(request) -> None:

@@ -10,12 +10,12 @@ from proxy.features.b2bua.states import TRANSFER_TRANSITIONS, TransferEvent, nex
 
 
 def reachable_from(start):
-    found, pending = set(), [start]
+    reachable, pending = set(), [start]
     while pending:
-        new = set(TRANSFER_TRANSITIONS[pending.pop()].values()) - found
-        found |= new
+        new = set(TRANSFER_TRANSITIONS[pending.pop()].values()) - reachable
+        reachable |= new
         pending += new
-    return found
+    return reachable
 
 
 def test_blind_and_attended_transfers_can_complete():

@@ -18,13 +18,13 @@ from tests.support.calls.flow import Flow
 
 @pytest.mark.parametrize("steps", range(4))
 @pytest.mark.parametrize(
-    ("who", "live"), [("transferor", "2222"), ("carrier", "0000"), ("target", "1110")]
+    ("party", "live"), [("transferor", "2222"), ("carrier", "0000"), ("target", "1110")]
 )
-def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
+def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, party, live, steps):
     """The outcome is two bridged legs, no call, or the original call."""
     harness = AutoAnswerTransfer(tmp_path)
     harness.respond_to_pending(steps)
-    leaver = getattr(harness, who)
+    leaver = getattr(harness, party)
     is_busy = leaver is harness.target and not steps
     harness.send(leaver, leaver.reply(486, "INVITE") if is_busy else leaver.in_dialog("BYE"))
     for _ in range(2):
@@ -64,7 +64,7 @@ def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     """The first worker crashes before it learns that the transferee has rejected the offer."""
     harness = AttendedTransfer(tmp_path)
     harness.answer(harness.target, TARGET_SDP)
-    harness.world.worker.hand_over_to_call_id_owner = lambda *told: True
+    harness.world.worker.hand_over_to_call_id_owner = lambda *notice: True
     harness.answer(harness.carrier, status=488)
     harness.world.start_worker()
     harness.advance(3)
@@ -81,8 +81,8 @@ def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_
     third, carrier, brought = harness.target, harness.carrier, []
     harness.send(third, third.in_dialog("INFO", cseq="7"))
     harness.world.start_worker()
-    harness.world.worker.hand_over_to_call_id_owner = lambda *what: (
-        brought.append(parse(what[2])) or is_elsewhere
+    harness.world.worker.hand_over_to_call_id_owner = lambda *notice: (
+        brought.append(parse(notice[2])) or is_elsewhere
     )
     harness.send(carrier, carrier.reply(200, "INFO"))
     messages = [each for each in third.received if each.cseq_method == "INFO"]
@@ -95,21 +95,33 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester
     """The response is routed back after a crash, even if its CSeq equals that of an initial
     INVITE.
     """
-    flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
-    ours = {"alice": "192.0.2.100:5060", "bob": "192.0.2.100:5070", "carol": "192.0.2.100:5080"}
-    flow.run([f"world policy=transfers_for_bob dialogs=99 listeners={','.join(ours.values())}"])
-    for number, name in enumerate(ours, 1):
-        flow.run([f"registered {name} 192.0.2.{number}:5060 to={ours[name]}"])
+    flow, with_sdp = Flow(tmp_path), f'headers="{SDP}" body=media'
+    listener_by_phone = {
+        "alice": "192.0.2.100:5060",
+        "bob": "192.0.2.100:5070",
+        "carol": "192.0.2.100:5080",
+    }
+    flow.run(
+        [
+            f"world policy=transfers_for_bob dialogs=99 listeners={','.join(listener_by_phone.values())}"
+        ]
+    )
+    for number, name in enumerate(listener_by_phone, 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={listener_by_phone[name]}"])
     flow.run(["invite alice bob cseq=4", "reply bob 200", "ack alice"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
-    flow.run([f"reply carol 200 {said}", "wait 0", f"reply alice 200 {said}", "wait 0"])
+    flow.run([f"reply carol 200 {with_sdp}", "wait 0", f"reply alice 200 {with_sdp}", "wait 0"])
     phone = flow.phones[requester]
     for _ in range(3):
-        assert flow.run([f"dialog {requester} INFO"])[-1].endswith(ours[other])
+        assert flow.run([f"dialog {requester} INFO"])[-1].endswith(listener_by_phone[other])
         message = parse(phone.history[-1])
         flow.run(["crash", f"reply {other} 200 INFO"])
-        answer = phone.received[-1]
-        assert (answer.status, answer.cseq, answer.to_tag) == (200, message.cseq, message.to_tag)
+        response = phone.received[-1]
+        assert (response.status, response.cseq, response.to_tag) == (
+            200,
+            message.cseq,
+            message.to_tag,
+        )
 
 
 def test_offerless_reinvite_is_retried_after_491(tmp_path):

@@ -49,8 +49,10 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
     )
     harness.deliver(harness.world.collect())
     harness.advance(3)
-    heard = {message.data: message.method for message in third.received if message.is_request}
-    assert list(heard.values()) == ["INVITE", "ACK"]
+    method_by_datagram = {
+        message.data: message.method for message in third.received if message.is_request
+    }
+    assert list(method_by_datagram.values()) == ["INVITE", "ACK"]
     assert third.received[-1].body == b"answer"
     assert [message.method for message in second.received if message.is_request][-1] == "BYE"
 

@@ -29,24 +29,24 @@ ALL_IDLE = {"101": "terminated", "102": "terminated", "103": "terminated"}
 
 @pytest.fixture
 def harness(tmp_path):
-    made = Harness(tmp_path, "101", "102", "103")
-    for watcher in made.phones:
-        for user in made.phones:
+    office = Harness(tmp_path, "101", "102", "103")
+    for watcher in office.phones:
+        for user in office.phones:
             if watcher != user:
-                assert made.subscribe(watcher, user).status == 200
-    made.advance(1)
-    assert blf_states(made) == ALL_IDLE
-    return made
+                assert office.subscribe(watcher, user).status == 200
+    office.advance(1)
+    assert blf_states(office) == ALL_IDLE
+    return office
 
 
 def blf_states(harness):
     """Return each user's BLF state, asserting that all watchers see the same."""
-    found = {}
+    states = {}
     for name in harness.phones:
         seen = {phone.blf_states[name] for phone in harness.phones.values() if phone.name != name}
         assert len(seen) == 1, (name, seen)
-        found[name] = seen.pop()
-    return found
+        states[name] = seen.pop()
+    return states
 
 
 def active_blf_states(harness):
@@ -163,18 +163,18 @@ def test_notify_follows_route_set_of_subscription(harness):
     proxy = harness.phones["101"]
     route = "<sip:192.0.2.1;lr>, <sip:192.0.2.9;lr>"
     del harness.phones["103"].subscriptions["102"]
-    answer = harness.subscribe("103", "102", call_id="far", headers=f"Record-Route: {route}")
-    assert b", ".join(answer.named(b"Record-Route")) == route.encode()
+    response = harness.subscribe("103", "102", call_id="far", headers=f"Record-Route: {route}")
+    assert b", ".join(response.named(b"Record-Route")) == route.encode()
     harness.advance(1)
-    told = proxy.last("NOTIFY")
-    assert (told.call_id, told.request_uri) == (b"far", b"sip:103@192.0.2.3:5060")
-    assert told.named(b"Route") == [route.encode()]
-    assert (told.from_uri, told.to_uri) == (b"sip:102@example.com", b"sip:103@example.com")
+    notify = proxy.last("NOTIFY")
+    assert (notify.call_id, notify.request_uri) == (b"far", b"sip:103@192.0.2.3:5060")
+    assert notify.named(b"Route") == [route.encode()]
+    assert (notify.from_uri, notify.to_uri) == (b"sip:102@example.com", b"sip:103@example.com")
     harness.subscribe("103", "102", 600)  # a refresh does not change the route set (RFC 3261 §12.2)
     harness.advance(1)
-    told = proxy.last("NOTIFY")
-    assert told.named(b"Subscription-State") == [b"active;expires=600"]
-    assert told.named(b"Route") == [route.encode()]
+    notify = proxy.last("NOTIFY")
+    assert notify.named(b"Subscription-State") == [b"active;expires=600"]
+    assert notify.named(b"Route") == [route.encode()]
 
 
 def test_refresh_without_contact_keeps_remote_target(harness):
@@ -183,9 +183,9 @@ def test_refresh_without_contact_keeps_remote_target(harness):
     for expires, contact in ((900, watcher.contact), (600, "")):
         harness.subscribe("103", "102", expires, contact=contact)
         harness.advance(1)
-        told = watcher.last("NOTIFY")
-        assert told.named(b"Subscription-State") == [b"active;expires=%d" % expires]
-        assert told.request_uri == b"sip:103@10.0.0.3"
+        notify = watcher.last("NOTIFY")
+        assert notify.named(b"Subscription-State") == [b"active;expires=%d" % expires]
+        assert notify.request_uri == b"sip:103@10.0.0.3"
 
 
 def test_notifies_are_limited_to_one_per_second_and_last_state_is_sent(harness):
@@ -214,14 +214,16 @@ def test_rate_limit_interval_starts_at_last_notify(harness):
 
 def test_notifier_iteration_limits_pings_and_users(harness):
     """The process must also serve its heartbeat and control commands."""
-    worker, asked = harness.world.worker, []
-    ways = (
+    worker, pinged = harness.world.worker, []
+    callbacks = (
         bool,
         bool,
-        lambda key: not asked.append(key),
+        lambda key: not pinged.append(key),
         lambda wall: standalone_expiry_cutoffs(1, wall),
     )
-    notifier = Notifier(worker.dialog_tracker.subscriptions, harness.notifier.user_calls, *ways)
+    notifier = Notifier(
+        worker.dialog_tracker.subscriptions, harness.notifier.user_calls, *callbacks
+    )
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
     for number in range(MAX_CALL_PROBES_PER_TICK + 1):
         notifier.user_calls.update_call(b"%d" % number, encode(call))
@@ -234,7 +236,7 @@ def test_notifier_iteration_limits_pings_and_users(harness):
         (MAX_CALL_PROBES_PER_TICK + 1, True),
     ):
         notifier.tick(1, worker.wall_ms)
-        assert (len(asked), bool(notifier._subscription_count_by_watcher)) == (count, is_looked_at)
+        assert (len(pinged), bool(notifier._subscription_count_by_watcher)) == (count, is_looked_at)
 
 
 def test_corrupt_or_nameless_call_belongs_to_no_user(harness):
@@ -250,15 +252,15 @@ def test_corrupt_or_nameless_call_belongs_to_no_user(harness):
 
 def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
     harness = Harness(tmp_path, "101", "102", "103", "104")
-    caller, *rung = harness.phones.values()
-    for phone in rung:
+    caller, *members = harness.phones.values()
+    for phone in members:
         harness.subscribe("101", phone.name)
         member = DeskPhone("group", phone.at.hostport.decode())
         harness.send(
             member, member.register(contact=f"<sip:{phone.name}@{phone.at.host.decode()}>")
         )
     harness.send(caller, caller.request("INVITE", "sip:group@example.com"))
-    for phone in rung:
+    for phone in members:
         harness.send(phone, phone.reply(180, "INVITE"))
     harness.advance(1)
     assert caller.blf_states == dict.fromkeys(("102", "103", "104"), "early")
@@ -268,8 +270,8 @@ def test_refresh_triggers_full_state_notify(harness):
     ring(harness, "101", "102")
     watcher = harness.phones["103"]
     before = len(watcher.notified)
-    answer = harness.subscribe("103", "102", expires=600)
-    assert (answer.status, answer.named(b"Expires")) == (200, [b"600"])
+    response = harness.subscribe("103", "102", expires=600)
+    assert (response.status, response.named(b"Expires")) == (200, [b"600"])
     assert harness.subscribe("103", "101", expires=99_999).named(b"Expires") == [b"3600"]
     before += 1
     harness.advance(1)
@@ -278,20 +280,20 @@ def test_refresh_triggers_full_state_notify(harness):
     assert b"<state>early</state>" in watcher.notified[-1].body
 
 
-@pytest.mark.parametrize("by", ["watcher", "time", "another node"])
-def test_final_notify_is_sent_once(harness, by):
+@pytest.mark.parametrize("ended_by", ["watcher", "time", "another node"])
+def test_final_notify_is_sent_once(harness, ended_by):
     watcher = harness.phones["103"]
-    if by == "another node":  # that node's subscriptions are kept for a while
+    if ended_by == "another node":  # that node's subscriptions are kept for a while
         harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
-    if by == "watcher":
+    if ended_by == "watcher":
         assert harness.subscribe("103", "102", expires=0).status == 200
         harness.advance(1)
     else:
         harness.subscribe("103", "102", expires=5)
         harness.advance(6)
     assert watcher.blf_states["102"] == "off"
-    told = watcher.notified[-1]
-    assert told.named(b"Subscription-State") == [b"terminated;reason=timeout"]
+    notify = watcher.notified[-1]
+    assert notify.named(b"Subscription-State") == [b"terminated;reason=timeout"]
     before = len(watcher.notified)
     ring(harness, "101", "102")
     assert len(watcher.notified) == before + 1, "only the NOTIFY about 101"
@@ -314,13 +316,13 @@ def test_notify_timeout_or_481_ends_subscription(harness, status, goes_on):
     harness.advance(1)
     assert (len(watcher.received) > before) == goes_on
     assert harness.subscribe("103", "102").status == (200 if goes_on else 481)
-    told = [
-        said
-        for _, event, said in harness.world.log.events
+    logged = [
+        fields
+        for _, event, fields in harness.world.log.events
         if event == "NOTIFY to subscriber timed out"
     ]
     silent = {"watched": b"102@example.com", "contact": watcher.contact.encode()}
-    assert told.count(silent) == (status == 0)
+    assert logged.count(silent) == (status == 0)
 
 
 def test_subscription_ends_early_if_first_notify_gets_no_response(harness):
@@ -346,8 +348,8 @@ def test_notify_waits_for_response_to_previous_one(harness, status):
     ring(harness, "101", "102")
     answer(harness, "101", "102")
     hang_up(harness, "101", "102")
-    told = {(each.from_uri, each.cseq) for each in watcher.received if each.method == "NOTIFY"}
-    assert len(told) == 4, "two initial NOTIFYs, and the first change for each subscription"
+    notified = {(each.from_uri, each.cseq) for each in watcher.received if each.method == "NOTIFY"}
+    assert len(notified) == 4, "two initial NOTIFYs, and the first change for each subscription"
     harness.advance(9)  # a watcher that has responded before gets a longer timeout
     watcher.status = status
     harness.advance(5)
@@ -357,11 +359,11 @@ def test_notify_waits_for_response_to_previous_one(harness, status):
 
 def test_in_dialog_subscribe_with_wrong_tag_gets_481(harness):
     eve = harness.phones["101"]
-    known = harness.phones["103"].subscriptions["102"]
+    office_with_database = harness.phones["103"].subscriptions["102"]
     forged = {
-        "from": f"<sip:103@example.com>;tag={known.from_tag.decode()}",
+        "from": f"<sip:103@example.com>;tag={office_with_database.from_tag.decode()}",
         "to": "<sip:102@example.com>;tag=guessed",
-        "call_id": known.call_id.decode(),
+        "call_id": office_with_database.call_id.decode(),
         "cseq": "99",
     }
     lines = "Event: dialog|Expires: 0"
@@ -388,8 +390,8 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
         del harness.phones["101"].subscriptions["102"]
     harness.advance(1)
     ring(harness, "102", "101")
-    told = [each.call_id for each in harness.phones["101"].notified]
-    assert told == [b"w2", b"w2"]
+    notified = [each.call_id for each in harness.phones["101"].notified]
+    assert notified == [b"w2", b"w2"]
     watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
         b"102@example.com"
     )
@@ -399,16 +401,16 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
 def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
     """With the same Contact, another line or event package does not replace a subscription."""
     harness = Harness(tmp_path, "101", "102")
-    wishes = [("dialog", "101"), ("presence", "101"), ("dialog", "103")]
-    for number, (event, line) in enumerate(wishes):
+    subscriptions = [("dialog", "101"), ("presence", "101"), ("dialog", "103")]
+    for number, (event, line) in enumerate(subscriptions):
         names = {"from": f"<sip:{line}@example.com>;tag=w", "call_id": f"w{number}"}
         assert harness.subscribe("101", "102", event=event, **names).status == 200
         del harness.phones["101"].subscriptions["102"]
     harness.advance(1)
-    told = {
+    notified = {
         message.call_id for message in harness.phones["101"].received if message.method == "NOTIFY"
     }
-    assert told == {b"w0", b"w1", b"w2"}
+    assert notified == {b"w0", b"w1", b"w2"}
 
 
 @pytest.mark.compiled  # reaching the limit is slow in plain Python
@@ -424,17 +426,17 @@ def test_watchers_per_user_are_limited(tmp_path):
     refused = harness.subscribe("101", "102", call_id="one-more", contact="sip:w@192.0.2.1")
     assert (refused.status, refused.named(b"Retry-After")) == (503, [b"60"])
     assert harness.world.count("sipherd:subscriptions_refused") == 1
-    level, event, said = harness.world.log.events[-1]
-    assert (level, event, said["watched"]) == (
+    level, event, fields = harness.world.log.events[-1]
+    assert (level, event, fields["watched"]) == (
         "warning",
         "subscription rejected",
         b"102@example.com",
     )
-    assert str(said["reason"]) == "the user has reached the limit of 1000 watchers"
+    assert str(fields["reason"]) == "the user has reached the limit of 1000 watchers"
 
 
 @pytest.fixture
-def known(tmp_path):
+def office_with_database(tmp_path):
     """Return an office whose database has users 101 to 103, and the alias reception for 102."""
     harness = Harness(tmp_path, "101", "102", domains=(b"example.com", b"example.net"))
     users = FakeUsers(dict.fromkeys(("101", "102", "103"), "secret"))
@@ -444,37 +446,48 @@ def known(tmp_path):
     return harness
 
 
-def test_unknown_user_or_other_domain_cannot_be_watched(known):
+def test_unknown_user_or_other_domain_cannot_be_watched(office_with_database):
     users = "102", "103", "104", "partner", "guest"
     guest = DeskPhone("guest", "192.0.2.9:5060")  # a registered user counts as existing
-    known.world.worker.registrar.save(parse(guest.register()), guest.at, b"", 1_700_000_000_000)
-    found = [subscribe_with_password(known, user) for user in users]
-    assert found == [200, 200, 404, 403, 200]
+    office_with_database.world.worker.registrar.save(
+        parse(guest.register()), guest.at, b"", 1_700_000_000_000
+    )
+    statuses = [subscribe_with_password(office_with_database, user) for user in users]
+    assert statuses == [200, 200, 404, 403, 200]
 
 
-def test_blf_for_alias_follows_its_user(known):
-    assert subscribe_with_password(known, "reception") == 200
-    known.world.worker.features[Authentication] = None
-    ring(known, "101", "102")
-    assert known.phones["101"].blf_states == {"reception": "early"}
-    assert b'entity="sip:reception@example.com"' in known.phones["101"].notified[-1].body
-    assert known.subscribe("101", "reception").status == 200, "a refresh resolves the alias too"
+def test_blf_for_alias_follows_its_user(office_with_database):
+    assert subscribe_with_password(office_with_database, "reception") == 200
+    office_with_database.world.worker.features[Authentication] = None
+    ring(office_with_database, "101", "102")
+    assert office_with_database.phones["101"].blf_states == {"reception": "early"}
+    assert (
+        b'entity="sip:reception@example.com"'
+        in office_with_database.phones["101"].notified[-1].body
+    )
+    assert office_with_database.subscribe("101", "reception").status == 200, (
+        "a refresh resolves the alias too"
+    )
 
 
-def test_anonymous_caller_is_shown_as_busy(known):
+def test_anonymous_caller_is_shown_as_busy(office_with_database):
     """The call uses a Contact other than the registered one."""
-    assert subscribe_with_password(known, "101", watcher="102") == 200
-    caller, uri = known.phones["101"], "sip:103@example.com"
+    assert subscribe_with_password(office_with_database, "101", watcher="102") == 200
+    caller, uri = office_with_database.phones["101"], "sip:103@example.com"
     nobody = {"from": "<sip:anonymous@anonymous.invalid>;tag=1", "contact": "sip:x7@192.0.2.1"}
     identity = "P-Preferred-Identity: <sip:101@example.com>|Privacy: id"
-    challenge = known.send(caller, caller.request("INVITE", uri, headers=identity, **nobody))[-1]
+    challenge = office_with_database.send(
+        caller, caller.request("INVITE", uri, headers=identity, **nobody)
+    )[-1]
     line = credentials(challenge, "INVITE", uri, "101", "secret")
-    known.phones["103"] = called = DeskPhone("103", "192.0.2.3:5060")
-    known.world.worker.registrar.save(parse(called.register()), called.at, b"", 1_700_000_000_000)
+    office_with_database.phones["103"] = callee = DeskPhone("103", "192.0.2.3:5060")
+    office_with_database.world.worker.registrar.save(
+        parse(callee.register()), callee.at, b"", 1_700_000_000_000
+    )
     lines = f"{identity}|{line}"
-    known.send(caller, caller.request("INVITE", uri, headers=lines, **nobody))
-    known.advance(1)
-    assert known.phones["102"].blf_states == {"101": "confirmed"}
+    office_with_database.send(caller, caller.request("INVITE", uri, headers=lines, **nobody))
+    office_with_database.advance(1)
+    assert office_with_database.phones["102"].blf_states == {"101": "confirmed"}
 
 
 def test_presence_states(tmp_path):
@@ -509,9 +522,9 @@ def test_restarted_notifier_corrects_blf_within_a_minute(harness):
     harness.start_notifier()
     harness.advance(1)
     assert active_blf_states(harness) == {}
-    told = len(harness.phones["103"].notified)
+    notify_count = len(harness.phones["103"].notified)
     harness.advance(60)
-    assert len(harness.phones["103"].notified) == told
+    assert len(harness.phones["103"].notified) == notify_count
 
 
 def test_notifier_that_missed_changes_rechecks_known_users_immediately(harness):
@@ -531,10 +544,10 @@ def test_notifier_that_missed_changes_rechecks_known_users_immediately(harness):
 def test_one_recently_notified_watcher_triggers_resend(harness):
     harness.world.wait(70)
     harness.subscribe("103", "102"), harness.advance(1.5)
-    told = len(harness.phones["103"].notified)
+    notify_count = len(harness.phones["103"].notified)
     harness.notifier.resend_recent_notifies(harness.world.now, include_older=False)
     harness.advance()
-    assert len(harness.phones["103"].notified) == told + 1
+    assert len(harness.phones["103"].notified) == notify_count + 1
 
 
 def test_node_with_slow_clock_starts_at_cseq_1(tmp_path):
@@ -589,12 +602,12 @@ def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(harness, m
     harness.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     assert harness.subscribe("103", "102", expires=0).status == 200
     harness.advance(1)
-    found = []
+    statuses = []
     for number in range(2):
         harness.phones["103"].subscriptions.pop("102", None)
         other = {"call_id": f"w{number}", "contact": f"sip:w{number}@192.0.2.3"}
-        found.append(harness.subscribe("103", "102", **other).status)
-    assert found == [200, 503]
+        statuses.append(harness.subscribe("103", "102", **other).status)
+    assert statuses == [200, 503]
 
 
 def test_subscriptions_stored_by_older_release_still_work(harness):
@@ -614,11 +627,11 @@ def test_subscription_records_the_notifying_node(harness):
     subscriptions = harness.world.worker.dialog_tracker.subscriptions
     subscriptions.node, subscriptions.sharing_tag = 7, b"vip"
     harness.subscribe("101", "103")
-    told = {
+    stored = {
         (subscription.contact, subscription.origin, subscription.tag)
         for subscription in subscriptions.list_subscriptions(b"103@example.com")
     }
-    assert (b"sip:101@192.0.2.1:5060", 7, b"vip") in told
+    assert (b"sip:101@192.0.2.1:5060", 7, b"vip") in stored
 
 
 @pytest.mark.parametrize("later", [0, 55])
@@ -689,29 +702,34 @@ def test_node_sends_pending_notifies_after_failover(harness):
     harness.advance(1)
     assert active_blf_states(harness) == {"101": "confirmed", "102": "early"}
     harness.advance(70)
-    told = {name: len(phone.notified) for name, phone in harness.phones.items()}
+    notify_counts = {name: len(phone.notified) for name, phone in harness.phones.items()}
     # Old NOTIFYs count as delivered. A full resend notifies each watcher once, spread over time.
-    for everything, seconds, news in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
-        harness.notifier.resend_recent_notifies(harness.world.now, everything)
+    for resends_all, seconds, expected in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
+        harness.notifier.resend_recent_notifies(harness.world.now, resends_all)
         harness.advance(seconds)
-        again = {name: len(phone.notified) - told[name] for name, phone in harness.phones.items()}
-        assert again == dict.fromkeys(harness.phones, news)
+        again = {
+            name: len(phone.notified) - notify_counts[name]
+            for name, phone in harness.phones.items()
+        }
+        assert again == dict.fromkeys(harness.phones, expected)
     harness.start_notifier()
-    told = {name: len(phone.notified) for name, phone in harness.phones.items()}
+    notify_counts = {name: len(phone.notified) for name, phone in harness.phones.items()}
     harness.advance(10)
-    again = {name: len(phone.notified) - told[name] for name, phone in harness.phones.items()}
+    again = {
+        name: len(phone.notified) - notify_counts[name] for name, phone in harness.phones.items()
+    }
     assert again == {"101": 0, "102": 0, "103": 0}, "a restarted process delays its NOTIFYs"
 
 
-@pytest.mark.parametrize("acts", [True, False])
-def test_no_state_remains_for_unwatched_user(tmp_path, acts):
+@pytest.mark.parametrize("is_active", [True, False])
+def test_no_state_remains_for_unwatched_user(tmp_path, is_active):
     """No recheck stays scheduled either, even if another node notifies the watchers."""
     harness = Harness(tmp_path, "101", "102")
-    harness.is_active = acts
+    harness.is_active = is_active
     harness.subscribe("101", "102", expires=1)
     harness.advance(70)
     assert (len(harness.phones["101"].notified), harness.world.subscription_table.count) == (
-        2 * acts,
+        2 * is_active,
         0,
     )
     notifier = harness.notifier
@@ -725,8 +743,10 @@ def test_no_state_remains_for_unwatched_user(tmp_path, acts):
     )
 
 
-@pytest.mark.parametrize(("caller_says", "left"), [(481, {}), (200, {"101", "102"})])
-def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, caller_says, left):
+@pytest.mark.parametrize(("caller_status", "still_busy"), [(481, {}), (200, {"101", "102"})])
+def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(
+    harness, caller_status, still_busy
+):
     """Both parties must reply 481, because a 481 from a gateway alone may be wrong."""
     ring(harness, "101", "102")
     answer(harness, "101", "102")
@@ -739,11 +759,11 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, calle
     harness.advance(0.1)
     harness.is_worker_running = True
     harness.advance(0.1)
-    for name, status in (("102", 481), ("101", caller_says)):
+    for name, status in (("102", 481), ("101", caller_status)):
         phone = harness.phones[name]
         assert phone.last("OPTIONS").to_tag
         harness.send(phone, phone.reply(status, "OPTIONS"))
-    for name in ("101", "102") if not left else ():
+    for name in ("101", "102") if not still_busy else ():
         phone = harness.phones[name]
         harness.send(phone, phone.reply(481, "BYE"))
     third = harness.phones["103"]
@@ -752,7 +772,7 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(harness, calle
     harness.send(ringing, ringing.reply(200, "CANCEL"))
     harness.send(ringing, ringing.reply(487, "INVITE"))
     harness.advance(1)
-    assert set(active_blf_states(harness)) == set(left)
+    assert set(active_blf_states(harness)) == set(still_busy)
 
 
 async def feature_code_policy(request):
@@ -770,17 +790,17 @@ async def feature_code_policy(request):
 
 def test_call_pickup_with_feature_code(tmp_path):
     harness = Harness(tmp_path, "101", "102", "103", policy=feature_code_policy)
-    caller, taker = harness.phones["101"], harness.phones["103"]
-    code = taker.request("INVITE", "sip:*8102@example.com")
-    assert harness.send(taker, code)[-1].status == 404, "no call is ringing"
+    caller, picker = harness.phones["101"], harness.phones["103"]
+    code = picker.request("INVITE", "sip:*8102@example.com")
+    assert harness.send(picker, code)[-1].status == 404, "no call is ringing"
     ring(harness, "101", "102")
     first = parse(caller.history[-1])
-    harness.send(taker, taker.request("INVITE", "sip:*8102@example.com"))
-    taken = caller.last("INVITE")
-    assert taken.request_uri == b"sip:101@192.0.2.1:5060"
+    harness.send(picker, picker.request("INVITE", "sip:*8102@example.com"))
+    invite = caller.last("INVITE")
+    assert invite.request_uri == b"sip:101@192.0.2.1:5060"
     replaces = b"%b;to-tag=%b;from-tag=102;early-only" % (first.call_id, first.from_tag)
-    assert taken.named(b"Replaces") == [replaces]
-    assert taken.named(b"Require") == [b"replaces"]
+    assert invite.named(b"Replaces") == [replaces]
+    assert invite.named(b"Require") == [b"replaces"]
 
 
 async def group_policy(request):
@@ -868,11 +888,11 @@ def rings(harness, *names):
 
 
 def test_declining_user_is_idle_while_others_ring(group):
-    caller, declines, other = group.phones.values()
+    caller, declining, other = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:200@example.com"))
     rings(group, "102", "103")
     assert caller.blf_states == {"102": "early", "103": "early"}
-    group.send(declines, declines.reply(486, "INVITE"))
+    group.send(declining, declining.reply(486, "INVITE"))
     group.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
     group.send(other, other.reply(200, "INVITE"))
@@ -880,21 +900,21 @@ def test_declining_user_is_idle_while_others_ring(group):
     assert caller.blf_states == {"102": "terminated", "103": "confirmed"}
 
 
-@pytest.mark.parametrize("how", ["declines", "is given up", "is silent to the CANCEL"])
-def test_first_user_of_serial_fork_is_idle_while_next_rings(group, how):
+@pytest.mark.parametrize("outcome", ["declines", "is given up", "is silent to the CANCEL"])
+def test_first_user_of_serial_fork_is_idle_while_next_rings(group, outcome):
     caller, first, _ = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:300@example.com"))
     rings(group, "102")
     assert caller.blf_states == {"102": "early", "103": "terminated"}
-    if how == "declines":
+    if outcome == "declines":
         group.send(first, first.reply(486, "INVITE"))
     else:
         group.advance(5)
-    if how == "is given up":
+    if outcome == "is given up":
         group.send(first, first.reply(200, "CANCEL"))
         group.send(first, first.reply(487, "INVITE"))
     rings(group, "103")
-    if how == "is silent to the CANCEL":
+    if outcome == "is silent to the CANCEL":
         group.advance(33)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
 
@@ -922,37 +942,37 @@ def test_tenants_with_same_numbers_and_private_addresses_stay_separate(tmp_path)
     """Each phone is reached through its own office's NAT router."""
     harness = Harness(tmp_path, "100", domains=(b"example.net", b"example.com"))
     boss = harness.phones["100"]
-    here = DeskPhone("101", "203.0.113.1:5060")
-    there = DeskPhone("101", "203.0.113.2:5060")
-    there.aor = "sip:101@example.net"
+    our_phone = DeskPhone("101", "203.0.113.1:5060")
+    other_tenant = DeskPhone("101", "203.0.113.2:5060")
+    other_tenant.aor = "sip:101@example.net"
     caller = DeskPhone("200", "203.0.113.2:5061")
     caller.aor = "sip:200@example.net"
-    for phone in (here, there, caller):
+    for phone in (our_phone, other_tenant, caller):
         harness.phones[phone.at.hostport.decode()] = phone
         register_behind_nat(harness, phone)
     assert [harness.subscribe("100", "101").status for _ in range(3)] == [200] * 3
     harness.send(caller, caller.request("INVITE", "sip:101@example.net"))
-    harness.send(there, there.reply(180, "INVITE"))
+    harness.send(other_tenant, other_tenant.reply(180, "INVITE"))
     harness.advance(1)
     assert boss.blf_states == {"101": "terminated"}
-    harness.send(there, there.reply(200, "INVITE"))
+    harness.send(other_tenant, other_tenant.reply(200, "INVITE"))
     harness.advance(1)
     assert boss.blf_states == {"101": "terminated"}
     harness.send(boss, boss.request("INVITE", "sip:101@example.com"))
-    harness.send(here, here.reply(180, "INVITE"))
+    harness.send(our_phone, our_phone.reply(180, "INVITE"))
     harness.advance(1)
     assert boss.blf_states == {"101": "early"}
 
 
 def test_decline_does_not_affect_other_phone_with_same_private_address(group):
     """Home routers all assign the same private addresses."""
-    caller, declines, other = group.phones.values()
-    for phone in (declines, other):
+    caller, declining, other = group.phones.values()
+    for phone in (declining, other):
         group.send(phone, phone.register(expires="0"))
         register_behind_nat(group, phone)
     group.send(caller, caller.request("INVITE", "sip:200@example.com"))
     rings(group, "102", "103")
-    group.send(declines, declines.reply(486, "INVITE", tag="another"))
+    group.send(declining, declining.reply(486, "INVITE", tag="another"))
     group.advance(1)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
 
@@ -975,17 +995,19 @@ def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
     harness.phones["mailbox"] = mailbox = DeskPhone("mailbox", "192.0.2.3:5070")
     for user in ("102", "200"):
         harness.subscribe("101", user)
-    for callee, number, lamp in ((mailbox, "102", "terminated"), (desk, "200", "")):
-        for status, shown in ((180, "early"), (200, "confirmed")):
+    for callee, number, final_state in ((mailbox, "102", "terminated"), (desk, "200", "")):
+        for status, state in ((180, "early"), (200, "confirmed")):
             if status == 180:
                 harness.send(caller, caller.request("INVITE", f"sip:{number}@example.com"))
             harness.send(callee, callee.reply(status, "INVITE"))
             harness.advance(1)
-            assert caller.blf_states[number] == (lamp or shown)
+            assert caller.blf_states[number] == (final_state or state)
 
 
-def test_keys_for_a_user_and_its_alias_coexist_on_one_phone(known):
-    assert [subscribe_with_password(known, each) for each in ("102", "reception")] == [200, 200]
-    known.world.worker.features[Authentication] = None
-    ring(known, "101", "102")
-    assert known.phones["101"].blf_states == {"102": "early", "reception": "early"}
+def test_keys_for_a_user_and_its_alias_coexist_on_one_phone(office_with_database):
+    assert [
+        subscribe_with_password(office_with_database, each) for each in ("102", "reception")
+    ] == [200, 200]
+    office_with_database.world.worker.features[Authentication] = None
+    ring(office_with_database, "101", "102")
+    assert office_with_database.phones["101"].blf_states == {"102": "early", "reception": "early"}

@@ -18,9 +18,9 @@ from tests.support.calls.flow import Flow
 
 @pytest.fixture
 def flow(tmp_path):
-    made = Flow(tmp_path)
-    made.run(["world dialogs=16 streams=tcp:192.0.2.100:5060", "phone alice 192.0.2.1:5060"])
-    return made
+    scenario = Flow(tmp_path)
+    scenario.run(["world dialogs=16 streams=tcp:192.0.2.100:5060", "phone alice 192.0.2.1:5060"])
+    return scenario
 
 
 def send_notify(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list[str]:

@@ -34,8 +34,8 @@ def harness(tmp_path) -> Harness:
 )
 def test_only_subscribe_for_local_user_is_served(harness, uri, lines, status):
     phone = harness.phones["101"]
-    answers = harness.send(phone, phone.request("SUBSCRIBE", uri, headers=lines))
-    assert [each.status for each in answers] == ([status] if status else [])
+    responses = harness.send(phone, phone.request("SUBSCRIBE", uri, headers=lines))
+    assert [each.status for each in responses] == ([status] if status else [])
 
 
 def test_subscribe_in_call_dialog_is_forwarded(tmp_path):
@@ -51,12 +51,12 @@ def test_subscribe_in_call_dialog_is_forwarded(tmp_path):
 
 def test_watchers_with_same_private_contact_do_not_replace_each_other(harness):
     """Each phone is behind its own NAT router, at the common address 192.168.1.2."""
-    home = harness.phones["home"] = DeskPhone("101", "198.51.100.9:5060")
+    home_phone = harness.phones["home"] = DeskPhone("101", "198.51.100.9:5060")
     for name in ("101", "home"):
         private = {"contact": "sip:101@192.168.1.2:5060", "call_id": name}
         assert harness.subscribe(name, "102", **private).status == 200
     harness.advance(1)
-    assert (len(harness.phones["101"].notified), len(home.notified)) == (1, 1)
+    assert (len(harness.phones["101"].notified), len(home_phone.notified)) == (1, 1)
     assert harness.subscribe("101", "102").status == 200, "the first subscription still exists"
 
 
@@ -65,40 +65,40 @@ def test_notify_is_sent_from_listener_of_subscribe(tmp_path):
     harness = Harness(tmp_path, "101", "102", listeners=listeners)
     phone = harness.phones["101"]
     subscribe = phone.request("SUBSCRIBE", "sip:102@example.com", headers="Event: dialog")
-    (taken,) = harness.world.deliver(subscribe, phone.at, 1)
-    assert taken.header("Contact") == "<sip:102@192.0.2.100:5070>"
+    (response,) = harness.world.deliver(subscribe, phone.at, 1)
+    assert response.header("Contact") == "<sip:102@192.0.2.100:5070>"
     harness.advance(1)
     assert [message.via.port for message in phone.notified] == [5070]
     assert harness.world.count("sipherd:notifies") == 1
 
 
 @pytest.mark.parametrize(
-    "who", ["eve@x.example", "anonymous@anonymous.invalid", "101@192.0.2.100:9"]
+    "watcher", ["eve@x.example", "anonymous@anonymous.invalid", "101@192.0.2.100:9"]
 )
-def test_watcher_from_other_domain_gets_403(harness, who):
+def test_watcher_from_other_domain_gets_403(harness, watcher):
     """A From with the server's address but another port also fails: it is never challenged."""
-    assert harness.subscribe("101", "102", **{"from": f"<sip:{who}>;tag=1"}).status == 403
+    assert harness.subscribe("101", "102", **{"from": f"<sip:{watcher}>;tag=1"}).status == 403
 
 
 @pytest.mark.parametrize(
-    ("asked", "seconds"),
+    ("requested", "seconds"),
     [("00060", b"60"), ("3601", b"3600"), ("soon", b"3600"), ("0", b"0"), ("9" * 5_000, b"3600")],
     ids=lambda value: value[:5],
 )
-def test_subscription_expires_is_capped_or_defaulted(harness, asked, seconds):
-    assert harness.subscribe("101", "102", expires=asked).named(b"Expires") == [seconds]
+def test_subscription_expires_is_capped_or_defaulted(harness, requested, seconds):
+    assert harness.subscribe("101", "102", expires=requested).named(b"Expires") == [seconds]
 
 
 def test_retransmitted_or_late_subscribe_changes_nothing(harness):
     phone, subscriptions = harness.phones["101"], harness.world.worker.dialog_tracker.subscriptions
-    began = harness.world.worker.wall
+    started_at = harness.world.worker.wall
     for expires in (60, 100, 0):
         harness.subscribe("101", "102", expires=expires), harness.world.wait(5)
     harness.world.start_worker()
     for sent in phone.history[-2:]:
         assert harness.send(phone, sent)[-1].status == 200
     (watcher,) = subscriptions.list_subscriptions(b"102@example.com")
-    assert (watcher.methods, watcher.expires) == (began, began + 10)
+    assert (watcher.methods, watcher.expires) == (started_at, started_at + 10)
 
 
 def test_restarted_phone_with_new_nat_port_replaces_its_subscription(harness):
@@ -115,8 +115,8 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
     harness = Harness(tmp_path, "101", domains=(b"one.example", b"example.com"), use_domain=True)
     phone = harness.phones["101"]
     assert [harness.subscribe("101", "102").status for _ in range(2)] == [200, 200]
-    asked = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
-    harness.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **asked))
+    options = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
+    harness.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **options))
     assert (
         len(
             harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@example.com")
@@ -124,8 +124,8 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
         == 1
     )
     # the server's address stands for the first domain
-    asked["from"] = "<sip:101@one.example>;tag=1"
-    harness.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **asked))
+    options["from"] = "<sip:101@one.example>;tag=1"
+    harness.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **options))
     assert (
         len(
             harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(b"103@one.example")
@@ -137,30 +137,30 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
 def test_watcher_over_subscription_limit_gets_503(harness):
     assert harness.subscribe("101", "102").status == 200
     harness.notify_sender.set_watchers_at_limit(encode_pairs([(b"", b"101@example.com")]))
-    answer = harness.subscribe("101", "103")
-    assert (answer.status, answer.named(b"Retry-After")) == (503, [b"60"])
+    response = harness.subscribe("101", "103")
+    assert (response.status, response.named(b"Retry-After")) == (503, [b"60"])
     assert harness.subscribe("101", "102").status == 200, (
         "existing subscriptions can still be refreshed"
     )
     assert harness.subscribe("103", "102").status == 200
     assert harness.world.count("sipherd:subscriptions_refused") == 1
-    (said,) = [each for _, event, each in harness.world.log.events if "rejected" in event]
-    assert str(said.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
+    (logged,) = [each for _, event, each in harness.world.log.events if "rejected" in event]
+    assert str(logged.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
     harness.notify_sender.set_watchers_at_limit(encode_pairs([]))
     assert harness.subscribe("101", "103").status == 200, "the watcher is below the limit again"
-    who = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
-    assert said == {"watched": b"103@example.com", **who}
+    expected = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
+    assert logged == {"watched": b"103@example.com", **expected}
 
 
-@pytest.mark.parametrize("apart", [True, False])
-def test_which_domains_a_user_may_watch(tmp_path, apart):
+@pytest.mark.parametrize("use_domain", [True, False])
+def test_which_domains_a_user_may_watch(tmp_path, use_domain):
     """A user may watch the own domain, or all local domains if `use_domain` is off."""
-    world = World(tmp_path, domains=(b"one.example", b"two.example"), use_domain=apart)
-    found = [
+    world = World(tmp_path, domains=(b"one.example", b"two.example"), use_domain=use_domain)
+    allowed = [
         is_same_tenant(world.worker, parse_uri(b"sip:101@" + host), b"one.example")
         for host in (b"one.example", b"two.example", b"elsewhere.example")
     ]
-    assert found == [True, not apart, False]
+    assert allowed == [True, not use_domain, False]
 
 
 def test_notify_uses_current_connection_of_phone(tmp_path):
@@ -181,9 +181,9 @@ def test_subscribe_gets_503_while_lock_is_busy(harness):
     table = harness.world.subscription_table
     hash32 = table.hash_key(b"102@example.com")
     table.lock_stripe(hash32 & table.lock_stripe_mask)
-    refusal = harness.subscribe("101", "102")
+    response = harness.subscribe("101", "102")
     table.arena.unlock(table.stripe_lock_offset(hash32))
-    assert (refusal.status, refusal.named(b"Retry-After")) == (503, [b"60"])
+    assert (response.status, response.named(b"Retry-After")) == (503, [b"60"])
 
 
 def test_notifier_iteration_does_limited_work(harness, monkeypatch):
@@ -196,16 +196,16 @@ def test_notifier_iteration_does_limited_work(harness, monkeypatch):
     for user in ("102", "103"):
         harness.subscribe("101", user)
     harness.world.wait(2), harness.notifier.probe_watched_calls()
-    told = len(watcher.notified)
+    notify_count = len(watcher.notified)
     for number in (1, 2):
         harness.advance()
-        asked = [
+        notifies = [
             each
             for user in ("102", "103")
             for each in harness.phones[user].received
             if each.method == "OPTIONS"
         ]
-        assert (len(watcher.notified) - told, len(asked)) == (number, number)
+        assert (len(watcher.notified) - notify_count, len(notifies)) == (number, number)
 
 
 def test_refresh_keeps_to_tag_and_route_set(harness):
@@ -223,11 +223,14 @@ def test_refresh_keeps_to_tag_and_route_set(harness):
 
 def test_notify_uses_event_id_and_to_uri_of_subscribe(harness):
     """A proxy has rewritten the Request-URI to the user behind that To URI (RFC 6665 §8.2.1)."""
-    taken = harness.subscribe("101", "102", event="presence;id=7", to="<sip:boss@example.com>")
-    assert taken.named(b"Contact") == [b"<sip:102@192.0.2.100:5060>"]
+    response = harness.subscribe("101", "102", event="presence;id=7", to="<sip:boss@example.com>")
+    assert response.named(b"Contact") == [b"<sip:102@192.0.2.100:5060>"]
     harness.advance(1)
-    told = harness.phones["101"].last("NOTIFY")
-    assert (told.named(b"Event"), told.from_uri) == ([b"presence;id=7"], b"sip:boss@example.com")
+    notify = harness.phones["101"].last("NOTIFY")
+    assert (notify.named(b"Event"), notify.from_uri) == (
+        [b"presence;id=7"],
+        b"sip:boss@example.com",
+    )
 
 
 def test_registered_user_unknown_to_database_can_be_watched(harness, tmp_path):

@@ -11,6 +11,6 @@ from tests.support.features.takeover_node import Node
 
 @pytest.fixture
 def node(tmp_path: Path):
-    made = Node(tmp_path)
-    yield made
-    assert made.count("sipherd:internal_errors") == made.count("sipherd:policy_errors") == 0
+    instance = Node(tmp_path)
+    yield instance
+    assert instance.count("sipherd:internal_errors") == instance.count("sipherd:policy_errors") == 0

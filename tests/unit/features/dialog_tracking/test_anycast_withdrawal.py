@@ -43,14 +43,17 @@ def start_call(directory: Path, *more: str, **options: float) -> Flow:
 def replicate_remote_response(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> None:
     """Simulate a replicated record in which another node has received `status` from bob."""
     tracker = flow.world.worker.dialog_tracker
-    ours, tracker.store.rules = tracker.store.rules, DialogTrackingSettings(node=3, anycast=True)
-    call, answer = (
+    own_rules, tracker.store.rules = (
+        tracker.store.rules,
+        DialogTrackingSettings(node=3, anycast=True),
+    )
+    call, response = (
         tracker.get_dialog(b"x\0alice1"),
         parse(flow.phones["bob"].reply(status, "INVITE")),
     )
-    note = call.on_provisional if status < 200 else call.on_answer
-    call.on_failure(status) if status >= 300 else note(answer, b"192.0.2.100:5060", at)
-    tracker.store.rules = ours
+    record_response = call.on_provisional if status < 200 else call.on_answer
+    call.on_failure(status) if status >= 300 else record_response(response, b"192.0.2.100:5060", at)
+    tracker.store.rules = own_rules
 
 
 @pytest.mark.parametrize(
@@ -145,19 +148,21 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
     assert any("<- INVITE" in line for line in flow.wait("0.6")) == is_dead
 
 
-@pytest.mark.parametrize("ending", ["cancel alice", "reply desk 603"])
-def test_node_that_got_cancel_or_6xx_keeps_the_call(tmp_path, ending):
+@pytest.mark.parametrize("final_step", ["cancel alice", "reply desk 603"])
+def test_node_that_got_cancel_or_6xx_keeps_the_call(tmp_path, final_step):
     flow = start_call(tmp_path)
-    flow.run([ending])
+    flow.run([final_step])
     replicate_remote_response(flow, 180)
     assert flow.wait("0.6")[0].split()[1:4] == ["bob", "<-", "INVITE"]
 
 
 @pytest.mark.parametrize("ringing", [["bob"], ["desk"], ["bob", "desk"]])
 def test_peers_get_cancel_reason_if_a_branch_has_not_responded(tmp_path, ringing):
-    flow, told = start_call(tmp_path), []
-    flow.world.worker.send_to_anycast_peers = told.append
+    flow, notices = start_call(tmp_path), []
+    flow.world.worker.send_to_anycast_peers = notices.append
     flow.run([f"reply {name} 180" for name in ringing])
     alice = flow.phones["alice"]
     flow.deliver(alice, alice.cancel().replace(b"CSeq", COMPLETED_ELSEWHERE.encode() + b"\r\nCSeq"))
-    assert [COMPLETED_ELSEWHERE.encode() in each for each in told] == [True] * (len(ringing) == 1)
+    assert [COMPLETED_ELSEWHERE.encode() in each for each in notices] == [True] * (
+        len(ringing) == 1
+    )

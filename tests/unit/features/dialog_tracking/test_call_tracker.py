@@ -115,9 +115,9 @@ def test_spiralled_call_has_one_dialog(tmp_path: Path, has_ended: bool) -> None:
     sent = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     (first,) = records(kit.world.dialog_table)
     assert not has_ended or kit.world.worker.dialog_tracker.get_dialog(first.key).on_failure(408)
-    back = sent.data.replace(b"sip:bob@192.0.2.2 SIP", b"sip:carol@192.0.2.3 SIP")
+    spiralled = sent.data.replace(b"sip:bob@192.0.2.2 SIP", b"sip:carol@192.0.2.3 SIP")
     via = b"\r\nVia: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\nVia:"
-    again = kit.world.deliver(back.replace(b"\r\nVia:", via, 1), address("192.0.2.2:5060"))[-1]
+    again = kit.world.deliver(spiralled.replace(b"\r\nVia:", via, 1), address("192.0.2.2:5060"))[-1]
     dids = [record.did.encode() for record in records(kit.world.dialog_table)]
     assert [again.data.count(did) for did in dids] == ([1, 1] if has_ended else [2])
 
@@ -154,14 +154,14 @@ def test_dialog_rejected_or_dropped_by_policy_ends_as_failed(
 
 
 @pytest.mark.parametrize(
-    ("change", "known"),
+    ("change", "stored"),
     [
         ("change_from(uri='sip:n@x')", (b"sip:n@x", b"", b"")),
         ("change_to(uri='sip:n@x')", (b"", b"sip:n@x", b"")),
         ("replace_header('Contact', '<sip:n@x>')", (b"", b"", b"sip:n@x")),
     ],
 )
-def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, known: object) -> None:
+def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, stored: object) -> None:
     """Locally generated in-dialog requests must use the same values."""
     policy = f"request.create_dialog()\nrequest.{change}\nrequest.relay()"
     kit = with_policy(tmp_path, policy, profiles=[])
@@ -169,16 +169,16 @@ def test_policy_changes_are_stored_in_dialog(tmp_path: Path, change: str, known:
     kit.request("INVITE", "sip:bob@192.0.2.2")
     (record,) = records(kit.world.dialog_table)
     contact = record.caller.contact.replace(b"sip:alice@192.0.2.1:5060", b"")
-    assert (record.mangled_from_uri, record.mangled_to_uri, contact) == known
+    assert (record.mangled_from_uri, record.mangled_to_uri, contact) == stored
 
 
 @pytest.fixture
 def flow(tmp_path: Path) -> Flow:
-    made = Flow(tmp_path)
-    made.run(["world dialogs=99 policy=with_pings"])
-    made.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
-    made.run(["invite alice bob", "reply bob 200", "ack alice"])
-    return made
+    scenario = Flow(tmp_path)
+    scenario.run(["world dialogs=99 policy=with_pings"])
+    scenario.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    scenario.run(["invite alice bob", "reply bob 200", "ack alice"])
+    return scenario
 
 
 def test_call_end_time_is_that_of_bye_not_its_response(flow: Flow) -> None:
@@ -218,17 +218,17 @@ def test_response_from_other_port_after_crash_keeps_contact_as_target(flow: Flow
 
 
 def test_redirect_after_crash_neither_answers_nor_refreshes_target(flow: Flow) -> None:
-    away = "contact=sip:away@192.0.2.9"
-    flow.run(["dialog alice UPDATE", "crash", f"reply bob 302 UPDATE {away}"])
+    redirect = "contact=sip:away@192.0.2.9"
+    flow.run(["dialog alice UPDATE", "crash", f"reply bob 302 UPDATE {redirect}"])
     assert records(flow.world.dialog_table)[0].callees[0].contact == b"sip:bob@192.0.2.2:5060"
-    flow.run(["invite alice bob call_id=x", "crash", f"reply bob 300 {away}"])
+    flow.run(["invite alice bob call_id=x", "crash", f"reply bob 300 {redirect}"])
     (failed,) = [record for record in records(flow.world.dialog_table) if record.call_id == b"x"]
     assert (failed.end_reason_text, failed.end_code, failed.answered_ms) == ("Failed", 300, 0)
 
 
 def test_unanswered_call_has_no_route_to_validate(tmp_path: Path) -> None:
-    asked = "request.reply(400, f'{request.validate_dialog().name} {request.fix_route()}')"
-    kit = with_policy(tmp_path, f"request.create_dialog()\n{asked}", profiles=[])
+    body = "request.reply(400, f'{request.validate_dialog().name} {request.fix_route()}')"
+    kit = with_policy(tmp_path, f"request.create_dialog()\n{body}", profiles=[])
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.reason == b"NO_DIALOG False"
 
 
@@ -307,21 +307,21 @@ def test_undeliverable_bye_is_retried(flow: Flow) -> None:
 @pytest.mark.parametrize("order", [1, -1])
 def test_each_party_gets_bye_from_its_own_listener(tmp_path: Path, order: int) -> None:
     listeners = "192.0.2.100:5060", "192.0.2.100:5070"
-    flow, (here, there) = Flow(tmp_path), listeners[::order]
+    flow, (first, second) = Flow(tmp_path), listeners[::order]
     flow.run([f"world dialogs=99 listeners={','.join(listeners)}"])
-    flow.run([f"registered alice 192.0.2.1:5060 to={here}"])
-    flow.run([f"registered bob 192.0.2.2:5060 to={there}", "invite alice bob"])
+    flow.run([f"registered alice 192.0.2.1:5060 to={first}"])
+    flow.run([f"registered bob 192.0.2.2:5060 to={second}", "invite alice bob"])
     flow.run(["reply bob 200", "ack alice", "end alice-2"])
     byes = [line.split() for line in flow.run(["sweep"])[1:]]
-    assert sorted((bye[0], bye[-1]) for bye in byes) == [("alice", here), ("bob", there)]
+    assert sorted((bye[0], bye[-1]) for bye in byes) == [("alice", first), ("bob", second)]
     (record,) = records(flow.world.dialog_table)
-    assert (record.caller.socket, record.callees[0].socket) == (here.encode(), there.encode())
+    assert (record.caller.socket, record.callees[0].socket) == (first.encode(), second.encode())
     assert record.source == b"192.0.2.1:5060"
 
 
-@pytest.mark.parametrize(("lines", "told"), [(b"X: 1\r\n", [b"1"]), (b"X: 1\r\n\r\nBYE", [])])
+@pytest.mark.parametrize(("lines", "expected"), [(b"X: 1\r\n", [b"1"]), (b"X: 1\r\n\r\nBYE", [])])
 def test_bye_includes_operator_headers_only_if_well_formed(
-    flow: Flow, lines: bytes, told: list[bytes]
+    flow: Flow, lines: bytes, expected: list[bytes]
 ) -> None:
     """The value may come from another node, so it is validated."""
     ((key, _),) = flow.world.dialog_table.scan(0, 9)[0]
@@ -333,7 +333,7 @@ def test_bye_includes_operator_headers_only_if_well_formed(
 
     assert dialog.edit_record(add)
     flow.run(["end alice-2", "sweep"])
-    assert flow.phones["bob"].last("BYE").named(b"X") == told
+    assert flow.phones["bob"].last("BYE").named(b"X") == expected
 
 
 def sent_by(flow: Flow, *steps: str) -> list[str]:
@@ -349,8 +349,8 @@ def test_reconnected_party_gets_bye_over_new_connection(tmp_path, side):
     for number, name in enumerate(("alice", "bob"), 1):
         flow.run([f"phone {name} 192.0.2.{number}:5060", f"connect {name}", f"register {name}"])
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
-    told = sent_by(flow, f"connect {side}", f"register {side}", "end alice-2")
-    assert told == ["alice <- BYE", "bob <- BYE"]
+    sent = sent_by(flow, f"connect {side}", f"register {side}", "end alice-2")
+    assert sent == ["alice <- BYE", "bob <- BYE"]
 
 
 def test_both_answered_forks_get_bye_but_only_acked_ones_are_pinged(tmp_path):
@@ -360,8 +360,8 @@ def test_both_answered_forks_get_bye_but_only_acked_ones_are_pinged(tmp_path):
     flow.run(["invite alice bob", "reply bob 200", "reply desk 200", "ack alice tag=bob"])
     assert sent_by(flow, "wait 30") == ["alice <- OPTIONS", "bob <- OPTIONS"]
     both = ["alice <- OPTIONS", "alice <- OPTIONS", "bob <- OPTIONS", "desk <- OPTIONS"]
-    answers = "reply alice 200 OPTIONS", "reply bob 200 OPTIONS"
-    assert sent_by(flow, *answers, "ack alice tag=desk", "wait 30") == both
+    responses = "reply alice 200 OPTIONS", "reply bob 200 OPTIONS"
+    assert sent_by(flow, *responses, "ack alice tag=desk", "wait 30") == both
     assert sent_by(flow, "end alice-2") == [*["alice <- BYE"] * 2, "bob <- BYE", "desk <- BYE"]
     flow.run(["reply desk 200 BYE"])
     (record,) = records(flow.world.dialog_table)
@@ -386,16 +386,16 @@ def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
     )
     flow.describe(flow.world.collect())
     flow.run(["reply bob 200"])
-    got = [
+    received = [
         (message.method, message.named(b"X"), message.body)
         for message in flow.phones["bob"].received[-2:]
     ]
-    assert got == [("INVITE", [b"1"], offer.body), ("ACK", [], b"")]
+    assert received == [("INVITE", [b"1"], offer.body), ("ACK", [], b"")]
 
 
 @pytest.mark.parametrize("was_away", [False, True])
-@pytest.mark.parametrize("is_asked", [False, True])
-def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_asked, was_away):
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_requested, was_away):
     async def policy(request: Request) -> None:
         if not request.in_dialog:
             request.create_dialog("p", tag="east")
@@ -407,7 +407,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_a
     flow._world = World(tmp_path, policy, dialogs=settings, cluster=cluster)
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
-    if is_asked:
+    if is_requested:
         flow.world.bridge_manager.in_dialog_sender.probe_dialog(
             records(flow.world.dialog_table)[0].key, to_caller=True
         )
@@ -416,7 +416,7 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_a
         flow.run(["wait 30", "sweep"])
     if was_away:
         cluster.set_sharing_tag_state(b"east", 7, active=True)
-    flow.run([f"reply {'alice' if is_asked else 'bob'} 481 OPTIONS"])
+    flow.run([f"reply {'alice' if is_requested else 'bob'} 481 OPTIONS"])
     assert (records(flow.world.dialog_table)[0].state == DialogState.CONFIRMED) == was_away
 
 
@@ -434,15 +434,15 @@ def test_dialog_created_after_failure_records_end_code(tmp_path, code):
 
 def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> None:
     """The receiver of the callback may have to ACK each 2xx."""
-    (record,), heard = records(flow.world.dialog_table), []
+    (record,), statuses = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
-        what = "INVITE", number, print, RequestContent()
+        arguments = "INVITE", number, print, RequestContent()
         flow.world.bridge_manager.in_dialog_sender.send_in_dialog_request(
-            record, record.callees[0], False, *what, on_response=heard.append
+            record, record.callees[0], False, *arguments, on_response=statuses.append
         )
         flow.describe(flow.world.collect())
         flow.run([f"reply bob {status}"] * 2)
-    assert [each.status for each in heard] == [200, 200, 488]
+    assert [each.status for each in statuses] == [200, 200, 488]
 
 
 def test_options_sent_instead_of_reinvite_ping_has_same_end_reason(flow: Flow) -> None:
@@ -487,10 +487,10 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
     flow.run(["invite alice bob", "reply bob 180", "reply desk 180"])
     ((key, _),) = flow.world.dialog_table.scan(0, 99)[0]
-    for steps, asked in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
+    for steps, pinged in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
         flow.run(steps)
         flow.world.bridge_manager.in_dialog_sender.probe_dialog(key)
-        assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect())] == asked
+        assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect())] == pinged
     assert flow.run(["reply desk 408 OPTIONS"]) == []
     flow.run(["wait 30", "sweep", "wait 30", "sweep"])
     assert flow.run(["calls"])[0].startswith("alice-2 DELETED (Setup Timeout")
@@ -509,11 +509,11 @@ def test_party_without_stored_contact_gets_no_bye(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("anycast", "is_heard", "rings_on"),
+    ("anycast", "has_response", "rings_on"),
     [(False, False, False), (True, True, False), (True, False, True)],
 )
 def test_branch_without_local_response_may_ring_for_another_node(
-    tmp_path, anycast, is_heard, rings_on
+    tmp_path, anycast, has_response, rings_on
 ):
     """This applies to anycast nodes. Bob's other phone keeps ringing in every case."""
     flow = Flow(tmp_path)
@@ -521,9 +521,9 @@ def test_branch_without_local_response_may_ring_for_another_node(
     flow.run(["registered other 192.0.2.3:5060 user=bob"])
     tracker = flow.world.worker.dialog_tracker
     tracker.store.rules = DialogTrackingSettings(node=tracker.store.rules.node, anycast=anycast)
-    flow.run(["invite alice bob call_id=x", *["reply bob 100"] * is_heard])
-    rung = parse(flow.phones["bob"].reply(180, "INVITE"))
-    tracker.get_dialog(b"x\0alice1").on_provisional(rung, b"192.0.2.100:5060", b"192.0.2.2:5060")
+    flow.run(["invite alice bob call_id=x", *["reply bob 100"] * has_response])
+    ringing = parse(flow.phones["bob"].reply(180, "INVITE"))
+    tracker.get_dialog(b"x\0alice1").on_provisional(ringing, b"192.0.2.100:5060", b"192.0.2.2:5060")
     flow.run(["reply other 180", *["wait 60", "reply other 180"] * 4])
     legs = tracker.get_dialog(b"x\0alice1").record().callees
     assert [leg.state == DialogState.EARLY for leg in legs] == [rings_on, True]

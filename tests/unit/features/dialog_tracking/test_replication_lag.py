@@ -40,9 +40,9 @@ class Nodes:
     def rows(self) -> list[tuple[bytes, bytes]]:
         return self.flow.world.dialog_table.scan(0, 100)[0]
 
-    def switch_to(self, known: list[tuple[bytes, bytes]], node: int = 2) -> None:
-        """Switch to `node`, whose dialog table then contains the records in `known`."""
-        self.flow.replicated_dialogs = known
+    def switch_to(self, records: list[tuple[bytes, bytes]], node: int = 2) -> None:
+        """Switch to `node`, whose dialog table then contains the records in `records`."""
+        self.flow.replicated_dialogs = records
         self.flow.run(["failover"])
         tracker = self.flow.world.worker.dialog_tracker
         assert tracker is not None
@@ -51,9 +51,9 @@ class Nodes:
     def replicate_call(self) -> None:
         """Replicate the first node's record of the call to the current node."""
         table = self.flow.world.dialog_table
-        for key, theirs in self.up:
-            ours, stamp = table.read_with_commit_stamp(key)
-            body = theirs if ours is None else DialogCodec().merge(ours, theirs)
+        for key, remote in self.up:
+            local, stamp = table.read_with_commit_stamp(key)
+            body = remote if local is None else DialogCodec().merge(local, remote)
             assert table.commit(
                 key,
                 stamp,
@@ -79,12 +79,12 @@ def nodes(tmp_path: Path) -> Nodes:
 
 
 @pytest.mark.parametrize("side", ["alice", "bob"])
-@pytest.mark.parametrize("elsewhere", ["bye", "reply"])
-def test_bye_waits_for_replicated_record(nodes, side, elsewhere):
+@pytest.mark.parametrize("on_other_node", ["bye", "reply"])
+def test_bye_waits_for_replicated_record(nodes, side, on_other_node):
     """Also covers the case where only the BYE's response reaches a node that lacks the record."""
     other = "bob" if side == "alice" else "alice"
     for step in (f"bye {side}", f"reply {other} 200 BYE"):
-        if step.startswith(elsewhere):
+        if step.startswith(on_other_node):
             nodes.switch_to([])
         assert nodes.flow.run([step])
     assert nodes.calls() == []
@@ -196,14 +196,16 @@ BEHIND = (
 )
 def test_ack_recreates_callee_leg_as_2xx_would(tmp_path, steps, answer):
     flow = answer_before_replication(tmp_path, *steps, answer=answer)
-    known = callees(flow)
+    expected = callees(flow)
     flow.run(["failover", "ack alice"])
-    assert callees(flow) == known
+    assert callees(flow) == expected
     assert "x CONFIRMED | bob CONFIRMED" in flow.run(["calls"])
 
 
 def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path):
-    flow = answer_before_replication(tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "crash", answer=BEHIND)
+    flow = answer_before_replication(
+        tmp_path, NAMED, "reply bob 200 tag=first", NAMED, "crash", answer=BEHIND
+    )
     assert [leg[0] for leg in callees(flow)] == [b"first", b"bob"]
     assert "x CONFIRMED_NA | bob CONFIRMED_NA" in flow.run(["calls"])
 

@@ -88,11 +88,13 @@ def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
     ]
     carriers = {name: [name == "on", False, "", [["south", 1]]] for name in ("on", "off")}
     rule = {name: b'[[1, 0, -1, "N", [["#%b", 1]]]]' % name.encode() for name in carriers}
-    book = RouteTable.create_table_file(
+    route_table = RouteTable.create_table_file(
         None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b""
     )
     members = node.worker.features[Gateways].sets["carriers"].members
-    router = build_dynamic_router(book, {"carriers": carriers, "users": {}}, members, node.table)
+    router = build_dynamic_router(
+        route_table, {"carriers": carriers, "users": {}}, members, node.table
+    )
     assert [bool(router.select_gateways(number, 0, random.random)) for number in "12"] == [
         True,
         False,
@@ -101,13 +103,13 @@ def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
 
 def test_operator_command_overrides_carrier_state_in_table(tmp_path):
     node = Node(tmp_path)
-    book = RouteTable.create_table_file(
+    route_table = RouteTable.create_table_file(
         None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b""
     )
     members = node.worker.features[Gateways].sets["carriers"].members
     for in_table in (True, False):
         read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
-        router = build_dynamic_router(book, read, members, node.table)
+        router = build_dynamic_router(route_table, read, members, node.table)
         node.table.write_u32(node.table.find_row(b"#c"), IS_DISABLED_FIELD, in_table)
         assert bool(router.select_gateways("1", 0, random.random)) != in_table
 
@@ -130,28 +132,28 @@ def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
 
 
 def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
-    node, asked = Node(tmp_path), []
+    node, queries = Node(tmp_path), []
     node.dns_result = NextHopResult((NORTH, MOVED))
     assert node.matched_gateways() == ["north", "north"]
-    node.worker.resolve = lambda *arguments: asked.append(arguments[:3])
+    node.worker.resolve = lambda *arguments: queries.append(arguments[:3])
     for _ in range(60):
         node.world.now += 1
         node.world.sync_clock()
         node.addresses.refresh_addresses()
-    assert asked == [(b"north.example.net", 5071, b"udp")] * 2
+    assert queries == [(b"north.example.net", 5071, b"udp")] * 2
 
 
 def test_names_are_resolved_in_batches_of_100(tmp_path):
-    node, asked = Node(tmp_path), []
+    node, queries = Node(tmp_path), []
     members = [Gateway(GatewayEntry(f"{n}", f"sip:g{n}.example.net"), 0) for n in range(130)]
     node.worker.features[Gateways].sets = {"many": GatewaySet(members, 0)}
-    node.worker.resolve = lambda host, *_: asked.append(host)
+    node.worker.resolve = lambda host, *_: queries.append(host)
     for so_far in (100, 130, 130):
         node.addresses.refresh_addresses()
-        assert len(asked) == len({*asked}) == so_far
+        assert len(queries) == len({*queries}) == so_far
     node.reload()
     node.matched_gateways()
-    assert asked[130:] == [b"north.example.net"], (
+    assert queries[130:] == [b"north.example.net"], (
         "the names of removed gateways are no longer resolved"
     )
 
@@ -166,17 +168,17 @@ def test_gateways_at_one_address_are_matched_by_listener_then_port():
     for name, (port, _) in ports.items():
         sources.set_addresses(gateways[name], (address(f"192.0.2.50:{port}"),))
 
-    def found(port: int, socket: bytes) -> str:
+    def gateway_at(port: int, socket: bytes) -> str:
         gateway = sources.find_gateway(address(f"192.0.2.50:{port}"), socket)
         return gateway.name if gateway else ""
 
-    assert found(40_000, b"10.0.0.5:5060") == found(5060, b"10.0.0.5:5060") == "ours"
-    assert found(5090, b"10.0.0.5:5060") == "second"
-    assert found(5080, b"10.0.0.6:5060") == "other"
-    assert found(40_000, b"10.0.0.6:5060") == "usual"
+    assert gateway_at(40_000, b"10.0.0.5:5060") == gateway_at(5060, b"10.0.0.5:5060") == "ours"
+    assert gateway_at(5090, b"10.0.0.5:5060") == "second"
+    assert gateway_at(5080, b"10.0.0.6:5060") == "other"
+    assert gateway_at(40_000, b"10.0.0.6:5060") == "usual"
     for name in ports:
         sources.set_addresses(gateways[name], (MOVED,))
-    assert found(5060, b"") == ""
+    assert gateway_at(5060, b"") == ""
 
 
 def test_moving_a_gateway_keeps_others_at_its_old_address():
@@ -196,15 +198,15 @@ def test_reload_with_unchanged_gateways_does_not_rebuild_them():
     source = GatewayDefinitionSource(Path(), table)
     members = {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.60"}}
 
-    def look(order: list[str]) -> bool:
-        described = {"members": {name: members[name] for name in order}}
+    def reload(order: list[str]) -> bool:
+        section = {"members": {name: members[name] for name in order}}
         return source.reload_if_changed(
-            {**SETS, "more": GatewaySetSettings.model_validate(described)}
+            {**SETS, "more": GatewaySetSettings.model_validate(section)}
         )
 
-    assert look(["north", "south"])
-    assert not look(["north", "south"])
-    assert look(["south", "north"]), "the order of gateways is significant"
+    assert reload(["north", "south"])
+    assert not reload(["north", "south"])
+    assert reload(["south", "north"]), "the order of gateways is significant"
 
 
 def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
@@ -229,21 +231,33 @@ def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
 def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
     table = GatewayTable.create(None, 8)
     source = GatewayDefinitionSource(Path(), table)
-    kept = SETS["carriers"].model_copy(update={"keep_uri": True})
-    source.reload_if_changed({**SETS, "kept": kept, "again": SETS["carriers"]})
+    keep_uri_set = SETS["carriers"].model_copy(update={"keep_uri": True})
+    source.reload_if_changed({**SETS, "kept": keep_uri_set, "again": SETS["carriers"]})
     assert [(each.name, each.aor) for each in unique_gateway_entries(source.gateway_sets)] == [
         ("north", "sip:north.example.net"),
         ("south", "sip:192.0.2.60"),
     ]
-    first, kept, again = (each.members[0] for each in build_gateways(source, table).sets.values())
-    assert (first is again, first.keeps_request_uri, kept.keeps_request_uri) == (True, False, True)
+    first, keep_uri_set, again = (
+        each.members[0] for each in build_gateways(source, table).sets.values()
+    )
+    assert (first is again, first.keeps_request_uri, keep_uri_set.keeps_request_uri) == (
+        True,
+        False,
+        True,
+    )
     assert build_gateways(source, table, float).random_float is float
 
 
 def test_explicit_registrar_overrides_account_domain():
-    said = {"uri": "sip:192.0.2.1", "username": "us@carrier.example", "registrar": "sip:r.example"}
+    settings = {
+        "uri": "sip:192.0.2.1",
+        "username": "us@carrier.example",
+        "registrar": "sip:r.example",
+    }
     source = GatewayDefinitionSource(Path(), GatewayTable.create(None, 8))
-    source.reload_if_changed({"a": GatewaySetSettings.model_validate({"members": {"north": said}})})
+    source.reload_if_changed(
+        {"a": GatewaySetSettings.model_validate({"members": {"north": settings}})}
+    )
     assert [each.registrar for each in unique_gateway_entries(source.gateway_sets)] == [
         "sip:r.example"
     ]

@@ -89,8 +89,8 @@ def test_first_and_tenth_credential_rejection_are_logged(kit: PolicyKit) -> None
 
 @pytest.mark.parametrize("status", [200, 488])
 def test_caller_and_policy_get_response_to_authenticated_retry(tmp_path: Path, status: int) -> None:
-    told = "request.log('heard', status=(await request.relay()).status)"
-    kit = trunk_kit(tmp_path, POLICY.replace("request.relay()", told))
+    body = "request.log('heard', status=(await request.relay()).status)"
+    kit = trunk_kit(tmp_path, POLICY.replace("request.relay()", body))
     (info,) = kit.follow_up(answered_call(kit), "INFO")
     (again,) = kit.answer(info, 407, headers=challenge())
     assert [sent_message.message.status for sent_message in kit.answer(again, status)] == [status]
@@ -115,7 +115,7 @@ def test_unsendable_request_takes_no_gateway_channel(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize(
-    ("answers", "heard"),
+    ("statuses", "expected"),
     [
         ((404, 500), "404 404"),
         ((486, 404), "404 404"),
@@ -123,7 +123,7 @@ def test_unsendable_request_takes_no_gateway_channel(kit: PolicyKit) -> None:
     ],
 )
 def test_gateway_result_is_response_the_caller_would_get(
-    tmp_path: Path, answers: tuple[int, int], heard: str
+    tmp_path: Path, statuses: tuple[int, int], expected: str
 ) -> None:
     """The result is the best response from any gateway."""
     kit = with_policy(
@@ -132,9 +132,9 @@ def test_gateway_result_is_response_the_caller_would_get(
         "request.reply(480, f'{way.status} {way.response and way.response.status}')",
         gateways=TRUNK,
     )
-    (second,) = requests(kit.answer(call(kit), answers[0], headers=challenge()))
-    (answer,) = responses(kit.answer(second, answers[1], headers=challenge("n2")))
-    assert answer.line == f"480 {heard}"
+    (second,) = requests(kit.answer(call(kit), statuses[0], headers=challenge()))
+    (response,) = responses(kit.answer(second, statuses[1], headers=challenge("n2")))
+    assert response.line == f"480 {expected}"
     assert kit.count("sipherd:refusals_no_gateway") == 0
 
 
@@ -142,7 +142,7 @@ NORTH_WEST = {"gw.example.net": ["192.0.2.48:5060", "192.0.2.49:5060"]}
 
 
 @pytest.mark.parametrize(
-    ("within", "says", "asked"),
+    ("ringing_within", "status", "expected"),
     [
         (2, 0, {0: "48", 2: "49", 4: "51"}),
         (6, 0, {0: "48", 4: "49", 8: "51"}),  # four seconds without a response means unreachable
@@ -152,19 +152,19 @@ NORTH_WEST = {"gw.example.net": ["192.0.2.48:5060", "192.0.2.49:5060"]}
     ],
 )
 def test_each_gateway_address_has_own_ringing_timeout_and_response(
-    tmp_path: Path, within: int, says: int, asked: dict[int, str]
+    tmp_path: Path, ringing_within: int, status: int, expected: dict[int, str]
 ) -> None:
-    """`says` is the status with which the second address responds, or 0 for no response."""
+    """`status` is the status with which the second address responds, or 0 for no response."""
     members = {"north": {"uri": "sip:gw.example.net"}, "south": {"uri": "sip:192.0.2.51"}}
-    kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=within)
-    found = {0: call(kit).to.host.decode()[-2:]}
+    kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=ringing_within)
+    host_by_second = {0: call(kit).to.host.decode()[-2:]}
     for _ in range(150):
         for request in requests(kit.advance(0.1)):
-            if (host := request.to.host.decode()[-2:]) not in found.values():
-                found[round(request.at - kit.world.started)] = host
-                if says and host == "49":
-                    kit.answer(request, says)
-    assert found == asked
+            if (host := request.to.host.decode()[-2:]) not in host_by_second.values():
+                host_by_second[round(request.at - kit.world.started)] = host
+                if status and host == "49":
+                    kit.answer(request, status)
+    assert host_by_second == expected
 
 
 def test_late_2xx_from_any_address_counts_for_its_gateway(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("north", "others", "places", "sent"),
+    ("north", "others", "channels", "sent"),
     [
         ({}, {}, 1, [("INVITE", 0.1)]),
         ({}, {}, 0, [("503", 0.1)]),
@@ -209,7 +209,7 @@ def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> No
     ],
 )
 def test_call_waits_for_quota_unused_by_other_node(
-    tmp_path, monkeypatch, north, others, places, sent
+    tmp_path, monkeypatch, north, others, channels, sent
 ):
     """The nodes divide a gateway's call limit, and this node has used up its quota."""
     monkeypatch.setattr(
@@ -223,8 +223,8 @@ def test_call_waits_for_quota_unused_by_other_node(
     assert worker.dialog_tracker is not None
     shares = worker.dialog_tracker.store.profiles.table
 
-    def give(places: int) -> None:
-        others = QUOTA_ENCODING_BASE - places
+    def give(channels: int) -> None:
+        others = QUOTA_ENCODING_BASE - channels
         shares.store_peer_count(
             gateway_quota_key(b"north"),
             OTHER_NODES_PLACEHOLDER_NODE_ID,
@@ -237,7 +237,7 @@ def test_call_waits_for_quota_unused_by_other_node(
     give(0)
     kit.gateway("north", **north)
     found = kit.request("INVITE", "sip:+4930@example.com")
-    give(places)
+    give(channels)
     found += kit.advance(CHANNEL_QUOTA_WAIT_S)
     if others:
         found += kit.answer(found[-1], 503)[1:]
@@ -251,8 +251,8 @@ def test_unroutable_gateway_does_not_break_source_matching_of_others(tmp_path: P
     members = {"private": {"uri": "sips:192.0.2.49"}, "north": {"uri": "sip:192.0.2.50"}}
     sets = {"trunk": {"members": members}}  # this server supports only UDP
     kit = with_policy(tmp_path, "request.reply(299, request.gateway.name)", gateways=sets)
-    (answer,) = kit.request("OPTIONS", "sip:example.com", source="192.0.2.50:5060")
-    assert answer.line == "299 north"
+    (response,) = kit.request("OPTIONS", "sip:example.com", source="192.0.2.50:5060")
+    assert response.line == "299 north"
 
 
 @pytest.mark.parametrize(
@@ -300,26 +300,32 @@ def test_prefix_routes_use_response_timeout_of_their_own_set(tmp_path: Path) -> 
 
 def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
     """A reload has removed the gateway, but its name still resolves."""
-    there = fake_worker.address(NORTH_ADDRESS)
+    north = fake_worker.address(NORTH_ADDRESS)
     kits = [
         with_policy(
-            tmp_path, "pass", gateways={"a": {"members": members}}, names={"gw.example.net": [NORTH_ADDRESS]}
+            tmp_path,
+            "pass",
+            gateways={"a": {"members": members}},
+            names={"gw.example.net": [NORTH_ADDRESS]},
         )
         for members in ({"gone": {"uri": "sip:gw.example.net"}}, {"new": {"uri": "sip:192.0.2.51"}})
     ]
     worker = kits[0].world.worker
     addresses = GatewayAddresses(worker)
     addresses.refresh_addresses()
-    assert worker.features[Gateways].sources.find_gateway(there, b"") is not None
+    assert worker.features[Gateways].sources.find_gateway(north, b"") is not None
     worker.features[Gateways] = kits[1].world.worker.features.get(Gateways)
     for _ in range(2):
         addresses.refresh_addresses()
         kits[0].advance(31)
-    assert worker.features[Gateways].sources.find_gateway(there, b"") is None
+    assert worker.features[Gateways].sources.find_gateway(north, b"") is None
 
 
 def test_two_gateways_at_one_address_are_distinguished_by_listener(tmp_path: Path) -> None:
-    members = {f"gw{n}": {"uri": f"sip:{NORTH_ADDRESS}", "listener": each} for n, each in enumerate(LISTENERS)}
+    members = {
+        f"gw{n}": {"uri": f"sip:{NORTH_ADDRESS}", "listener": each}
+        for n, each in enumerate(LISTENERS)
+    }
     kit = with_policy(
         tmp_path,
         "request.add_header('X-Gateway', request.gateway.name)\n"
@@ -383,7 +389,9 @@ def test_dropped_request_is_not_sent_to_a_gateway(tmp_path: Path) -> None:
         request.drop()
         request.log('tried', status=(await request.relay_to('trunk')).status)
         """
-    kit = with_policy(tmp_path, body, gateways={"trunk": {"members": {"a": {"uri": f"sip:{NORTH_ADDRESS}"}}}})
+    kit = with_policy(
+        tmp_path, body, gateways={"trunk": {"members": {"a": {"uri": f"sip:{NORTH_ADDRESS}"}}}}
+    )
     assert kit.request("MESSAGE", "sip:1@example.com") == []
     assert [(line[:5], line[-4:]) for line in kit.log if "resolved" not in line] == [
         ("tried", "500}")

@@ -48,10 +48,10 @@ class PingedGateway:
         self.prober.start_probe(b"probe%d@here\0%b" % (self.number, self.name.encode()))
         return self.kit.world.collect()
 
-    def state(self, what: int) -> int:
-        """Return field `what` of the gateway's row in the shared table."""
+    def state(self, field: int) -> int:
+        """Return field `field` of the gateway's row in the shared table."""
         table = self.kit.world.worker.features[Gateways].table
-        return table.read_u32(table.find_row(self.name.encode()), what)
+        return table.read_u32(table.find_row(self.name.encode()), field)
 
 
 def test_ping_is_sent_from_listener_of_gateway(tmp_path):
@@ -124,8 +124,8 @@ def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
     probed = PingedGateway(tmp_path)
     table = probed.kit.world.worker.features[Gateways].table
     health.record_gateway_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
-    for answers, is_down in ((False, 0), (True, 1)):
-        if answers:
+    for takes_calls, is_down in ((False, 0), (True, 1)):
+        if takes_calls:
             probed.kit.answer(probed.ping()[-1], 200)
         for _ in range(3):
             probed.ping()
@@ -155,12 +155,12 @@ def test_dns_timeout_is_not_reported_as_no_address(tmp_path):
 @pytest.mark.parametrize(("second", "misses"), [(200, 0), (503, 1), (0, 1)])
 def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, misses):
     """Like calls, pings fail over to the next address (RFC 3263 §4.3)."""
-    probed, places = (
+    probed, addresses = (
         PingedGateway(tmp_path, "pair"),
         (address("192.0.2.60:5060"), address("192.0.2.61:5060")),
     )
     kit = probed.kit
-    kit.world.names[b"pair.example.net"] = places
+    kit.world.names[b"pair.example.net"] = addresses
     (sent_message,) = probed.ping()
     again = (kit.answer(sent_message, first) if first else kit.advance(2.1))[-1]
     assert (
@@ -168,7 +168,7 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
         again.listener,
         probed.state(CONSECUTIVE_TIMEOUTS_FIELD),
     ) == (
-        places,
+        addresses,
         1,
         0,
     )
@@ -180,17 +180,19 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
 
 
 def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
-    probed, places = (
+    probed, addresses = (
         PingedGateway(tmp_path, "pair"),
         (*map(address, ("192.0.2.60:5060", "192.0.2.61:5060")),),
     )
     kit = probed.kit
-    kit.world.names[b"pair.example.net"] = places
+    kit.world.names[b"pair.example.net"] = addresses
     (datagram,) = probed.ping()
     kit.advance(1.5)
-    kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are reordered on each lookup
+    kit.world.names[b"pair.example.net"] = addresses[
+        ::-1
+    ]  # SRV records are reordered on each lookup
     (again,) = kit.answer(datagram, 503)
-    assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, (
+    assert [each.to for each in (again, *kit.advance(1))] == [addresses[1]] * 2, (
         "retransmitted after T1"
     )
     assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS_FIELD)) == ([], 0)

@@ -70,11 +70,11 @@ def test_gateway_behind_nat_is_reached_at_source_of_its_response(kit: PolicyKit)
 
 
 @pytest.mark.parametrize(
-    ("port", "shown", "behind"),
+    ("port", "contact_host", "behind"),
     [(5062, NAME, ""), (5062, NAME, ", <sip:192.0.2.50;lr>"), (5064, "192.0.2.1:5064", "")],
 )
 def test_contact_is_rewritten_to_our_name_until_phone_changes_it(
-    kit: PolicyKit, port: int, shown: str, behind: str
+    kit: PolicyKit, port: int, contact_host: str, behind: str
 ) -> None:
     """The proxy's Route can restore only the phone's initial Contact."""
     phone, headers = "192.0.2.1:5062", {"Contact": "<sip:alice@192.0.2.1:5062>"}
@@ -89,9 +89,9 @@ def test_contact_is_rewritten_to_our_name_until_phone_changes_it(
         f"Contact: <sip:alice@192.0.2.1:{port}>\n",
         source=f"192.0.2.1:{port}",
     )[-1]
-    assert again.header("Contact") == f"<sip:alice@{shown}>"
+    assert again.header("Contact") == f"<sip:alice@{contact_host}>"
     kit.answer(again, 200)
-    invite.data = invite.data.replace(f"@{NAME}".encode(), f"@{shown}".encode())
+    invite.data = invite.data.replace(f"@{NAME}".encode(), f"@{contact_host}".encode())
     assert callee_sends(kit, invite, "BYE", 1)[0].line == f"BYE sip:alice@192.0.2.1:{port}"
 
 
@@ -119,13 +119,13 @@ def test_request_to_our_name_is_record_routed_with_it_from_any_source(kit: Polic
     ],
 )
 def test_our_name_is_selected_by_listener(tmp_path, source, listener, name):
-    ours = {"one": "192.0.2.100:5060", "two": "192.0.2.100:5070"}
+    listeners = {"one": "192.0.2.100:5060", "two": "192.0.2.100:5070"}
     members = {
         title: {"uri": "sip:192.0.2.50", "our_name": f"{title}.example", "listener": at}
-        for title, at in ours.items()
+        for title, at in listeners.items()
     }
     policy = "request.record_route(); request.relay([target_for('sip:bob@192.0.2.2')])"
-    options = {"listeners": [*ours.values()], "gateways": {"a": {"members": members}}}
+    options = {"listeners": [*listeners.values()], "gateways": {"a": {"members": members}}}
     kit = with_policy(tmp_path, policy, **options)
     invite = kit.request("INVITE", "sip:bob@one.example", source=source, listener=listener)[-1]
     assert invite.message.values(RECORD_ROUTE)[-1].startswith(f"<sip:{name};lr".encode())
@@ -191,8 +191,8 @@ def test_our_name_combines_with_other_policy_changes(tmp_path: Path) -> None:
 
 
 def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
-    named = {"members": {"gw": {"uri": "sip:192.0.2.51", "our_name": NAME}}}
-    sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**named)}
+    section = {"members": {"gw": {"uri": "sip:192.0.2.51", "our_name": NAME}}}
+    sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**section)}
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
     second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
     members = build_gateway_set_definitions(
@@ -206,41 +206,41 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
 
 
 def test_registrar_uri_keeps_port_of_aor():
-    said = {"uri": "sip:192.0.2.51", "aor": "sips:us@carrier.example:5071;x", "our_name": NAME}
-    entry = build_gateway_entry("gw", GatewaySettings.model_validate(said))
+    settings = {"uri": "sip:192.0.2.51", "aor": "sips:us@carrier.example:5071;x", "our_name": NAME}
+    entry = build_gateway_entry("gw", GatewaySettings.model_validate(settings))
     assert (entry.registrar, entry.contact) == ("sips:carrier.example:5071", f"sip:us@{NAME}")
     whole = build_gateway_entry(
-        "gw", GatewaySettings.model_validate({**said, "aor": "sip:carrier.example"})
+        "gw", GatewaySettings.model_validate({**settings, "aor": "sip:carrier.example"})
     )
     assert whole.contact == f"sip:{NAME}", "an AoR without a user part"
     own = build_gateway_entry(
-        "gw", GatewaySettings.model_validate({**said, "contact": "sip:me@192.0.2.1"})
+        "gw", GatewaySettings.model_validate({**settings, "contact": "sip:me@192.0.2.1"})
     )
     assert own.contact == "sip:me@192.0.2.1"
 
 
 @pytest.mark.parametrize(
-    ("uri", "way"),
+    ("uri", "transport_param"),
     [
         ("sips:sbc.example", ";transport=tls"),
         ("sip:sbc.example;transport=tcp", ";transport=tcp"),
         ("sip:sbc.example", ""),
     ],
 )
-def test_account_settings_apply_to_table_row_of_same_name(uri, way):
-    named = {"username": "us@carrier.example", "password": "secret", "our_name": "us.example"}
-    member = {"uri": uri, "calls": 7, "listener": "192.0.2.1:5070", **named}
+def test_account_settings_apply_to_table_row_of_same_name(uri, transport_param):
+    account = {"username": "us@carrier.example", "password": "secret", "our_name": "us.example"}
+    member = {"uri": uri, "calls": 7, "listener": "192.0.2.1:5070", **account}
     options = {"order": "free", "probe": 7, "keep_uri": True}
     members = {"north": member, "plain": {"uri": "sip:192.0.2.3", "username": "us"}}
     sections = {"own": {"members": members}, "rows": {"table": "dispatcher"}}
     sets = {n: GatewaySetSettings.model_validate({**options, **s}) for n, s in sections.items()}
     rows = [["south", "sip:192.0.2.2", True], ["north", "sip:192.0.2.1", False]]
     later = {"south": {"our_name": "them.example"}, "north": {"our_name": "x", "socket": "udp:1"}}
-    north = GatewayEntry("north", uri, calls=7, **named)._replace(
+    north = GatewayEntry("north", uri, calls=7, **account)._replace(
         socket="192.0.2.1:5070",
         registrar="sip:carrier.example",
         aor="sip:us@carrier.example",
-        contact=f"sip:us@us.example{way}",
+        contact=f"sip:us@us.example{transport_param}",
     )
     plain = GatewayEntry("plain", "sip:192.0.2.3", username="us", aor="sip:us@192.0.2.3")
     row = north._replace(uri="sip:192.0.2.1", enabled=False, calls=0, socket="udp:1")
@@ -265,9 +265,9 @@ def test_contact_with_our_name_includes_gateway_transport(tmp_path: Path) -> Non
     members = {"north": {"uri": "sip:192.0.2.50;transport=tcp", "our_name": NAME}}
     policy = "request.record_route(); await request.relay_to('carriers')"
     kit = with_policy(tmp_path, policy, gateways={"carriers": {"members": members}})
-    (here,) = kit.world.listeners
+    (listener,) = kit.world.listeners
     kit.world.worker.identity = ServerIdentity(
-        [here], (b"example.com",), (address_with_transport(here, TCP),)
+        [listener], (b"example.com",), (address_with_transport(listener, TCP),)
     )
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]
     assert invite.header("Contact") == f"<sip:alice@{NAME};transport=tcp>"

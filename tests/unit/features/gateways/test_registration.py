@@ -57,7 +57,9 @@ class Carrier:
         self.row = self.table.find_row(b"north")
 
     def register(self, cseq: int = REGISTRATION.cseq, attempt: int = 1, **more: object) -> Sent:
-        expected = REGISTRATION._replace(cseq=cseq, attempt=attempt, entry=REGISTRATION.entry._replace(**more))
+        expected = REGISTRATION._replace(
+            cseq=cseq, attempt=attempt, entry=REGISTRATION.entry._replace(**more)
+        )
         assert GatewayRegistration.decode(expected.encoded_message) == expected
         self.table.write_u32(self.row, REGISTER_CSEQ_FIELD, expected.cseq)
         TrunkRegistration(self.kit.world.worker, expected).send_register()
@@ -95,7 +97,9 @@ def test_timekeeper_registration_message_format_is_unchanged() -> None:
 
 @pytest.mark.parametrize("part", ["registrar", "aor", "contact", "password"])
 def test_which_setting_changes_create_a_different_binding(part: str) -> None:
-    other = REGISTRATION._replace(entry=REGISTRATION.entry._replace(**{part: "sip:x@other.example"}))
+    other = REGISTRATION._replace(
+        entry=REGISTRATION.entry._replace(**{part: "sip:x@other.example"})
+    )
     assert (other.registrar_aor_and_contact == REGISTRATION.registrar_aor_and_contact) == (
         part == "password"
     )
@@ -140,22 +144,22 @@ def test_challenge_is_retried_once_and_again_for_stale_nonce(carrier: Carrier) -
     (third,) = carrier.respond(second, 401, **stale)
     assert not carrier.respond(third, 401, **CHALLENGE)
     assert carrier.state == "WRONG_CREDENTIALS"
-    said = {"gateway": "north", "status": 401, "times": 1}
-    assert carrier.kit.log == [f"registration at gateway failed {said}"]
+    fields = {"gateway": "north", "status": 401, "times": 1}
+    assert carrier.kit.log == [f"registration at gateway failed {fields}"]
 
 
 def test_failures_are_logged_with_backoff_and_keep_current_expiry(
     carrier: Carrier,
 ) -> None:
     carrier.respond(carrier.register(), 200, Contact=our_contact(60))
-    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
+    last_response_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
     carrier.kit.advance(10)
     for attempt in (3, 10):
         carrier.respond(carrier.register(8 * attempt, attempt), 300, Min_Expires="660")
         assert (carrier.state, carrier.seconds) == ("REGISTRAR_ERROR", 50)
-    assert carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD) == heard_ms
-    said = {"gateway": "north", "status": 300, "times": 10}
-    assert carrier.kit.log == [f"registration at gateway failed {said}"]
+    assert carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD) == last_response_ms
+    fields = {"gateway": "north", "status": 300, "times": 10}
+    assert carrier.kit.log == [f"registration at gateway failed {fields}"]
 
 
 def test_423_is_retried_with_min_expires(carrier: Carrier) -> None:
@@ -178,12 +182,14 @@ def test_rejected_register_sets_error_state(carrier: Carrier, status: int, state
     assert carrier.state == state
 
 
-@pytest.mark.parametrize(("seconds", "least"), [(300, "300"), (0, "60"), (300, "more"), (300, "")])
+@pytest.mark.parametrize(
+    ("seconds", "min_expires"), [(300, "300"), (0, "60"), (300, "more"), (300, "")]
+)
 def test_423_without_larger_min_expires_is_an_error(
-    carrier: Carrier, seconds: int, least: str
+    carrier: Carrier, seconds: int, min_expires: str
 ) -> None:
     """A 423 to an unregister request is not retried either."""
-    lines = {"Min-Expires": least} if least else {}
+    lines = {"Min-Expires": min_expires} if min_expires else {}
     assert not carrier.respond(carrier.register(register=seconds), 423, **lines)
     assert carrier.state == "REGISTRAR_ERROR"
 
@@ -207,15 +213,15 @@ def test_register_counts_as_health_check_and_uses_gateway_listener(carrier: Carr
         0,
         60,
     )
-    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
-    assert heard_ms == int(carrier.kit.world.now * 1_000)
+    last_response_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT_FIELD)
+    assert last_response_ms == int(carrier.kit.world.now * 1_000)
 
 
 def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
     carrier.respond(carrier.register(), 200, Contact=our_contact(0))
     assert carrier.state == "REGISTRAR_ERROR"
-    said = {"gateway": "north", "status": 200, "times": 1}
-    assert carrier.kit.log == [f"registration at gateway failed {said}"]
+    fields = {"gateway": "north", "status": 200, "times": 1}
+    assert carrier.kit.log == [f"registration at gateway failed {fields}"]
 
 
 @pytest.mark.parametrize(

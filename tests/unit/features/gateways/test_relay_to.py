@@ -41,20 +41,20 @@ KitFactory = Callable[..., PolicyKit]
 
 
 @pytest.fixture
-def make(tmp_path: Path) -> KitFactory:
-    def made(body: str, gateways: Any = CARRIERS, **options: Any) -> PolicyKit:
+def make_kit(tmp_path: Path) -> KitFactory:
+    def factory(body: str, gateways: Any = CARRIERS, **options: Any) -> PolicyKit:
         return with_policy(tmp_path, body, gateways=gateways, **options)
 
-    return made
+    return factory
 
 
 @pytest.fixture
-def kit(make: KitFactory) -> PolicyKit:
-    return make(
+def kit(make_kit: KitFactory) -> PolicyKit:
+    return make_kit(
         """
-        way = await request.relay_to("carriers")
-        taken = way.gateway.name if way.gateway else "nobody"
-        request.worker.log.debug("way", status=way.status, taken=taken, tried=len(way.tried))
+        result = await request.relay_to("carriers")
+        taken = result.gateway.name if result.gateway else "nobody"
+        request.worker.log.debug("result", status=result.status, taken=taken, tried=len(result.tried))
         """
     )
 
@@ -73,14 +73,14 @@ def is_invite(sent: Sent) -> bool:
 
 
 def logged_result(kit: PolicyKit) -> str:
-    return [line for line in kit.log if line.startswith("way ")][-1]
+    return [line for line in kit.log if line.startswith("result ")][-1]
 
 
 def test_first_gateway_gets_number_unchanged(kit: PolicyKit) -> None:
     invite = call(kit)
     assert str(invite) == "192.0.2.50:5060 INVITE sip:+4930@192.0.2.50"
     kit.answer(invite, 200)
-    assert logged_result(kit) == "way {'status': 200, 'taken': 'north', 'tried': 1}"
+    assert logged_result(kit) == "result {'status': 200, 'taken': 'north', 'tried': 1}"
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_timeout_and_503_fail_over_and_result_names_gateway(kit: PolicyKit) -> N
     (third,) = [datagram for datagram in kit.answer(second, 503) if is_invite(datagram)]
     assert third.to.host == b"192.0.2.52"
     kit.answer(third, 200)
-    assert logged_result(kit) == "way {'status': 200, 'taken': 'spare', 'tried': 3}"
+    assert logged_result(kit) == "result {'status': 200, 'taken': 'spare', 'tried': 3}"
 
 
 def test_only_gateway_failure_statuses_cause_failover(kit: PolicyKit) -> None:
@@ -109,14 +109,14 @@ def test_only_gateway_failure_statuses_cause_failover(kit: PolicyKit) -> None:
     assert led_on == [408, 500, 502, 504]
 
 
-def test_result_reports_status_of_request_that_could_not_be_sent(make: KitFactory) -> None:
-    kit = make('request.log("way", status=(await request.relay_to("carriers")).status)')
+def test_result_reports_status_of_request_that_could_not_be_sent(make_kit: KitFactory) -> None:
+    kit = make_kit('request.log("result", status=(await request.relay_to("carriers")).status)')
     kit.request("INVITE", "sip:1@example.com", headers={"Proxy-Require": "telepathy"})
     assert logged_result(kit).endswith("'status': 420}")
 
 
-def test_policy_limits_number_of_attempts_and_response_timeout(make: KitFactory) -> None:
-    kit = make('await request.relay_to("carriers", at_most=2, silence=1)')
+def test_policy_limits_number_of_attempts_and_response_timeout(make_kit: KitFactory) -> None:
+    kit = make_kit('await request.relay_to("carriers", at_most=2, silence=1)')
     assert call(kit).to.host == b"192.0.2.50"
     second = [sent_message for sent_message in kit.advance(1.1) if is_invite(sent_message)][-1]
     assert second.to.host == b"192.0.2.51"
@@ -135,12 +135,12 @@ def test_no_failover_after_caller_cancels(kit: PolicyKit) -> None:
     call(kit)
     kit.hang_up()
     assert {datagram.to.host for datagram in kit.advance(40)} == {b"192.0.2.50", b"192.0.2.1"}
-    assert logged_result(kit) == "way {'status': 487, 'taken': 'nobody', 'tried': 1}"
+    assert logged_result(kit) == "result {'status': 487, 'taken': 'nobody', 'tried': 1}"
 
 
-def test_no_gateway_is_tried_after_final_response(make: KitFactory) -> None:
-    kit = make(
-        'request.reply(403)\nrequest.log("way", n=(await request.relay_to("carriers")).tried)'
+def test_no_gateway_is_tried_after_final_response(make_kit: KitFactory) -> None:
+    kit = make_kit(
+        'request.reply(403)\nrequest.log("result", n=(await request.relay_to("carriers")).tried)'
     )
     kit.request("INVITE", "sip:1@example.com")
     assert logged_result(kit).endswith("'n': []}")
@@ -163,10 +163,10 @@ def test_full_gateway_is_skipped_until_a_call_ends(kit: PolicyKit) -> None:
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make: KitFactory) -> None:
+def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make_kit: KitFactory) -> None:
     members = {f"g{n}": {"uri": f"sip:192.0.2.5{n}", "calls": 10} for n in range(2)}
     free = {"carriers": {"order": "free", "members": members}}
-    kit = make('await request.relay_to("carriers")', free)
+    kit = make_kit('await request.relay_to("carriers")', free)
     one, other, third = (call(kit) for _ in range(3))
     assert one.to.host != other.to.host
     for datagram in (one, other, third):
@@ -176,8 +176,8 @@ def test_least_loaded_gateway_is_chosen_in_a_burst_and_afterwards(make: KitFacto
     assert call(kit).to.host == third.to.host
 
 
-def test_resource_is_selected_and_counted_separately(make: KitFactory) -> None:
-    kit = make('await request.relay_to("carriers", resource=request.uri.user)')
+def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> None:
+    kit = make_kit('await request.relay_to("carriers", resource=request.uri.user)')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     resources = {"south": "conf=1;pstn=1", "spare": "conf=1"}
     members[:] = [
@@ -185,15 +185,15 @@ def test_resource_is_selected_and_counted_separately(make: KitFactory) -> None:
         for each in members
     ]
 
-    def taken(resource: str) -> list[str]:
+    def called_hosts(resource: str) -> list[str]:
         nonlocal last
         sent = kit.request("INVITE", f"sip:{resource}@example.com")
         last = sent[-1]
         return [str(each.to.host, "ascii") for each in sent if is_invite(each)]
 
     last: Sent | None = None
-    assert [taken("conf") for _ in range(3)] == [["192.0.2.51"], ["192.0.2.52"], []]
-    assert taken("pstn") == ["192.0.2.51"]
+    assert [called_hosts("conf") for _ in range(3)] == [["192.0.2.51"], ["192.0.2.52"], []]
+    assert called_hosts("pstn") == ["192.0.2.51"]
     assert [calls_on(kit, name) for name in ("south", gateway_profile_value("south", "pstn"))] == [
         2,
         1,
@@ -204,52 +204,57 @@ def test_resource_is_selected_and_counted_separately(make: KitFactory) -> None:
         1,
         0,
     ]
-    assert taken("fax") == []
+    assert called_hosts("fax") == []
     assert [
         gateway_counter(kit, name, OVER_CALL_LIMIT_COUNTER) for name in ("north", "south", "spare")
     ] == [0, 2, 1]
     table = kit.world.worker.features[Gateways].table
     row = table.find_or_allocate_row(gateway_profile_value("spare", "conf").encode(), 1)
     table.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 2 + 1)  # operator override
-    assert [taken("conf") for _ in range(2)] == [["192.0.2.52"], []]
+    assert [called_hosts("conf") for _ in range(2)] == [["192.0.2.52"], []]
     assert table.read_counter(row, OVER_CALL_LIMIT_COUNTER) == 1
 
 
 @pytest.mark.parametrize(
-    ("what", "taken"), [("fails", [0, 0, 1, 1]), ("is late", [1, 1, 0, 0]), ("rests", [0, 0, 1, 1])]
+    ("outcome", "counts"),
+    [("fails", [0, 0, 1, 1]), ("is late", [1, 1, 0, 0]), ("rests", [0, 0, 1, 1])],
 )
-def test_gateway_that_did_not_get_the_call_releases_its_channels(make: KitFactory, what, taken) -> None:
-    kit = make('await request.relay_to("carriers", resource="conf")')
+def test_gateway_that_did_not_get_the_call_releases_its_channels(
+    make_kit: KitFactory, outcome, counts
+) -> None:
+    kit = make_kit('await request.relay_to("carriers", resource="conf")')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     more = {"resource": "conf=1", "per_second": 1}
     members[:] = [Gateway(each.entry._replace(**more), each.row) for each in members]
     first = call(kit)
-    if what == "is late":
+    if outcome == "is late":
         kit.advance(4.1)
-    kit.answer(first, {"fails": 503, "is late": 200, "rests": 486}[what])
-    if what == "rests":  # CPS limit reached for this second
+    kit.answer(first, {"fails": 503, "is late": 200, "rests": 486}[outcome])
+    if outcome == "rests":  # CPS limit reached for this second
         call(kit)
-    places = [
+    profile_values = [
         gateway_profile_value(name, each) for name in ("north", "south") for each in ("", "conf")
     ]
-    assert [calls_on(kit, name) for name in places] == taken
+    assert [calls_on(kit, name) for name in profile_values] == counts
 
 
-def test_least_loaded_order_is_computed_per_resource(make: KitFactory) -> None:
+def test_least_loaded_order_is_computed_per_resource(make_kit: KitFactory) -> None:
     members = {name: {"uri": f"sip:192.0.2.5{name}"} for name in "12"}
     body = 'await request.relay_to("all", resource=request.uri.user.decode().strip("-"))'
-    kit = make(body, {"all": {"order": "free", "members": members}})
+    kit = make_kit(body, {"all": {"order": "free", "members": members}})
     gateways = kit.world.worker.features[Gateways].sets["all"].members
     gateways[:] = [Gateway(g.entry._replace(resource="a=9;b=9"), g.row) for g in gateways]
 
-    def taker(resource: str, only: str = "12") -> str:
+    def chosen_gateway(resource: str, only: str = "12") -> str:
         for name in "12":
             kit.gateway(name, enabled=name in only)
         sent = kit.request("INVITE", f"sip:{resource}@example.com")
         return "".join(str(each.to.host[-1:], "ascii") for each in sent if is_invite(each))
 
-    assert [taker(*way) for way in [("a", "1")] * 3 + [("b", "2")] * 2] == [*"11122"]
-    assert [taker("b"), taker("-"), taker("b")] == ["1", "2", "1"]
+    assert [chosen_gateway(*call_spec) for call_spec in [("a", "1")] * 3 + [("b", "2")] * 2] == [
+        *"11122"
+    ]
+    assert [chosen_gateway("b"), chosen_gateway("-"), chosen_gateway("b")] == ["1", "2", "1"]
 
 
 def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> None:
@@ -257,19 +262,19 @@ def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> No
         kit.world.worker.features.get(Gateways),
         GatewayEntry("a", "sip:a", resource="conf=7"),
     )
-    found = gateways.filter_by_resource(
+    subset = gateways.filter_by_resource(
         GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, first_try_ignores_priority=True),
         "conf",
     )
-    assert (found.order, found.first_try_ignores_priority) == (ORDER_AS_LISTED, True)
-    assert [(member.calls, member.row, member.keeps_request_uri) for member in found.members] == [
+    assert (subset.order, subset.first_try_ignores_priority) == (ORDER_AS_LISTED, True)
+    assert [(member.calls, member.row, member.keeps_request_uri) for member in subset.members] == [
         (7, 3, True)
     ]
 
 
-def test_table_set_uses_response_timeout_of_its_section(make: KitFactory) -> None:
+def test_table_set_uses_response_timeout_of_its_section(make_kit: KitFactory) -> None:
     tables = {"out": {"table": "dispatcher", "silence": 1}}
-    kit = make('await request.relay_to("out:1")', {**CARRIERS, **tables})
+    kit = make_kit('await request.relay_to("out:1")', {**CARRIERS, **tables})
     gateways = kit.world.worker.features.get(Gateways)
     gateways.sets["out:1"] = gateways.sets["carriers"]
     call(kit)
@@ -282,29 +287,29 @@ def test_late_2xx_counts_for_its_gateway_even_if_full(kit: PolicyKit) -> None:
     assert (late.to.host, second.to.host) == (b"192.0.2.50", b"192.0.2.51")
     assert [call(kit).to.host for _ in range(2)] == [b"192.0.2.50"] * 2
     kit.answer(late, 200)
-    assert logged_result(kit) == "way {'status': 200, 'taken': 'north', 'tried': 2}"
+    assert logged_result(kit) == "result {'status': 200, 'taken': 'north', 'tried': 2}"
     assert [calls_on(kit, name) for name in ("north", "south")] == [3, 0]
 
 
-def test_all_gateways_full_yields_503_with_retry_after(make: KitFactory) -> None:
+def test_all_gateways_full_yields_503_with_retry_after(make_kit: KitFactory) -> None:
     members = {"north": {"uri": "sip:192.0.2.50", "calls": 1}}
-    kit = make('await request.relay_to("one")', {"one": {"members": members}})
+    kit = make_kit('await request.relay_to("one")', {"one": {"members": members}})
     kit.gateway("north", calls=1)
-    (refusal,) = [
+    (rejection,) = [
         datagram
         for datagram in kit.request("INVITE", "sip:1@example.com")
         if datagram.message.status >= 200
     ]
-    assert refusal.message.status == 503
-    assert refusal.header("Retry-After") == "5"
+    assert rejection.message.status == 503
+    assert rejection.header("Retry-After") == "5"
     assert kit.count("sipherd:refusals_no_gateway") == 1
 
 
-def test_policy_can_fall_back_to_another_set_when_first_is_full(make: KitFactory) -> None:
-    kit = make(
+def test_policy_can_fall_back_to_another_set_when_first_is_full(make_kit: KitFactory) -> None:
+    kit = make_kit(
         """
-        way = await request.relay_to("one")
-        if not way.tried:
+        result = await request.relay_to("one")
+        if not result.tried:
             await request.relay_to("two")
         """,
         {
@@ -323,12 +328,12 @@ def gateway_counter(kit: PolicyKit, name: str, number: int) -> int:
     return gateways.table.read_counter(row, number)
 
 
-def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make: KitFactory) -> None:
+def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make_kit: KitFactory) -> None:
     members = {
         "north": {"uri": "sip:192.0.2.50", "calls": 5, "per_second": 1},
         "south": {"uri": "sip:192.0.2.51", "per_second": 1},  # a separate limit
     }
-    kit = make(
+    kit = make_kit(
         """
         await request.relay_to("carriers")
         request.log("places", north=request.profile_size("gateway", "north"))
@@ -357,21 +362,21 @@ def test_cancelled_calls_do_not_mark_gateway_down(kit: PolicyKit) -> None:
 
 
 @pytest.mark.parametrize(
-    ("limits", "after", "then"),
+    ("limits", "after", "expected"),
     [
         ("silence=0", 9, []),
         ("silence=0, timeout=2", 2.1, ["CANCEL"]),
     ],
 )
 def test_policy_sets_gateway_timeouts(
-    make: KitFactory, limits: str, after: float, then: list[str]
+    make_kit: KitFactory, limits: str, after: float, expected: list[str]
 ) -> None:
-    kit = make(f'await request.relay_to("carriers", {limits})')
+    kit = make_kit(f'await request.relay_to("carriers", {limits})')
     first = call(kit)
-    if then:
+    if expected:
         kit.answer(first, 180)
     datagrams = [each for each in kit.advance(after) if each.message.is_request]
-    assert [each.message.method for each in datagrams if each.data != first.data] == then
+    assert [each.message.method for each in datagrams if each.data != first.data] == expected
 
 
 def test_gateway_call_statistics(kit: PolicyKit) -> None:
@@ -467,40 +472,42 @@ def test_retry_after_in_480_does_not_pause_gateway(kit: PolicyKit) -> None:
     assert call(kit).to.host == b"192.0.2.50"
 
 
-def test_gateway_is_called_from_its_configured_listener(make: KitFactory) -> None:
+def test_gateway_is_called_from_its_configured_listener(make_kit: KitFactory) -> None:
     listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
     member = {"uri": "sip:192.0.2.50", "listener": listeners[1]}
     sets = {"carriers": {"members": {"north": member}}}
-    kit = make('await request.relay_to("carriers")', sets, listeners=listeners)
+    kit = make_kit('await request.relay_to("carriers")', sets, listeners=listeners)
     assert call(kit).listener == 1
 
 
 @pytest.mark.parametrize("key", ["request.uri.user", "request.uri.user.decode()"])
-def test_same_key_selects_same_gateway_and_keeps_request_uri(make: KitFactory, key: str) -> None:
+def test_same_key_selects_same_gateway_and_keeps_request_uri(
+    make_kit: KitFactory, key: str
+) -> None:
     members = {f"r{n}": {"uri": f"sip:192.0.2.{n}"} for n in range(10, 20)}
-    kit = make(
+    kit = make_kit(
         f'await request.relay_to("registrars", key={key})',
         {"registrars": {"keep_uri": True, "members": members}},
     )
     seen = {}
     for user in ("alice", "bob", "carol", "dave"):
-        found = {
+        invites = {
             str(each)
             for _ in range(3)
             for each in kit.request("INVITE", f"sip:{user}@example.com")
             if is_invite(each)
         }
-        assert len(found) == 1
-        seen[user] = found.pop()
+        assert len(invites) == 1
+        seen[user] = invites.pop()
         assert seen[user].endswith(f"INVITE sip:{user}@example.com")
     assert len({each.partition(" ")[0] for each in seen.values()}) > 1
 
 
-def test_request_from_gateway_is_identified_by_source_address(make: KitFactory) -> None:
-    kit = make("request.reply(200, request.gateway.name if request.gateway else 'stranger')")
+def test_request_from_gateway_is_identified_by_source_address(make_kit: KitFactory) -> None:
+    kit = make_kit("request.reply(200, request.gateway.name if request.gateway else 'stranger')")
     for source, name in (("192.0.2.51:9999", "south"), ("192.0.2.99:5060", "stranger")):
-        (answer,) = kit.request("OPTIONS", "sip:example.com", source=source)
-        assert answer.line == f"200 {name}"
+        (response,) = kit.request("OPTIONS", "sip:example.com", source=source)
+        assert response.line == f"200 {name}"
 
 
 BEHIND = """
@@ -512,8 +519,8 @@ BEHIND = """
     """
 
 
-def test_in_dialog_request_follows_route_set(make: KitFactory) -> None:
-    kit = make(BEHIND, {"registrars": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
+def test_in_dialog_request_follows_route_set(make_kit: KitFactory) -> None:
+    kit = make_kit(BEHIND, {"registrars": {"members": {"a": {"uri": "sip:192.0.2.50"}}}})
     invite = call(kit)
     (answer,) = kit.answer(invite, 200)
     (bye,) = kit.follow_up(answer, "BYE")
@@ -523,12 +530,12 @@ def test_in_dialog_request_follows_route_set(make: KitFactory) -> None:
 
 
 @pytest.mark.parametrize("limit", ["silence", "timeout"])
-def test_result_reports_response_to_in_dialog_request(make: KitFactory, limit: str) -> None:
-    kit = make(
+def test_result_reports_response_to_in_dialog_request(make_kit: KitFactory, limit: str) -> None:
+    kit = make_kit(
         f"""
         request.record_route()
-        way = await request.relay_to("carriers", {limit}=1)
-        request.log("way", status=way.status, said=way.response and way.response.status)
+        result = await request.relay_to("carriers", {limit}=1)
+        request.log("result", status=result.status, said=result.response and result.response.status)
         """
     )
     (answer,) = kit.answer(call(kit), 200)
@@ -538,8 +545,8 @@ def test_result_reports_response_to_in_dialog_request(make: KitFactory, limit: s
             kit.answer(datagram, status)
     kit.advance(1.1)
     assert kit.log[1:] == [
-        "way {'call_id': b'kit-1', 'method': 'INFO', 'status': 404, 'said': 404}",
-        "way {'call_id': b'kit-1', 'method': 'INFO', 'status': 408, 'said': None}",
+        "result {'call_id': b'kit-1', 'method': 'INFO', 'status': 404, 'said': 404}",
+        "result {'call_id': b'kit-1', 'method': 'INFO', 'status': 408, 'said': None}",
     ]
 
 
@@ -555,14 +562,16 @@ def test_in_dialog_request_for_unknown_dialog_gets_481(kit: PolicyKit) -> None:
         """
     )
     assert refused.message.status == 481
-    assert logged_result(kit) == "way {'status': 481, 'taken': 'nobody', 'tried': 0}"
+    assert logged_result(kit) == "result {'status': 481, 'taken': 'nobody', 'tried': 0}"
 
 
 @pytest.mark.parametrize(
     ("name", "status"), [("media:2", 404), ("media", 500), ("radio:2", 500), ("carriers:2", 500)]
 )
-def test_group_missing_from_its_table_is_empty(make: KitFactory, name: str, status: int) -> None:
-    kit = make(
+def test_group_missing_from_its_table_is_empty(
+    make_kit: KitFactory, name: str, status: int
+) -> None:
+    kit = make_kit(
         f'await request.relay_to("{name}")', {"media": {"table": "load_balancer"}, **CARRIERS}
     )
     assert kit.request("INVITE", "sip:1@example.com")[-1].message.status == status

@@ -78,7 +78,7 @@ def test_auth_int_digest_covers_body(kit: PolicyKit) -> None:
     # the same client nonce each time
     kit.world.worker.features[Gateways].random_float = lambda: 0.5
     covers = challenge() | {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
-    found = set()
+    digests = set()
     for number, body in enumerate(("v=0", "v=0", "v=1")):
         first = kit.receive(
             "INVITE sip:+4930@example.com SIP/2.0\n"
@@ -88,8 +88,8 @@ def test_auth_int_digest_covers_body(kit: PolicyKit) -> None:
             f"Max-Forwards: 70\nContent-Length: 3\n\n{body}"
         )[-1]
         (second,) = requests(kit.answer(first, 407, headers=covers))
-        found.add(digest_params(second)[b"response"])
-    assert len(found) == 2
+        digests.add(digest_params(second)[b"response"])
+    assert len(digests) == 2
 
 
 def test_failover_after_challenge_uses_callers_cseq(kit: PolicyKit) -> None:
@@ -111,15 +111,15 @@ def test_dialog_creating_request_keeps_its_cseq_when_resent(
     assert again.message.cseq == datagram.message.cseq + more
 
 
-@pytest.mark.parametrize(("status", "shown"), [(486, 486), (404, 404), (503, 200)])
+@pytest.mark.parametrize(("status", "forwarded_status"), [(486, 486), (404, 404), (503, 200)])
 def test_response_to_authenticated_invite_decides_failover(
-    kit: PolicyKit, status: int, shown: int
+    kit: PolicyKit, status: int, forwarded_status: int
 ) -> None:
     (second,) = requests(kit.answer(call(kit), 407, headers=challenge()))
     sent = kit.answer(second, status)
     for invite in requests(sent):
         sent = kit.answer(invite, 200)
-    assert [response.message.status for response in responses(sent)] == [shown]
+    assert [response.message.status for response in responses(sent)] == [forwarded_status]
 
 
 def test_rejected_credentials_cause_failover(kit: PolicyKit) -> None:
@@ -129,8 +129,8 @@ def test_rejected_credentials_cause_failover(kit: PolicyKit) -> None:
     assert third.header("Proxy-Authorization") is None
     log = [line for line in kit.log if line.startswith("gateway refuses our login")]
     assert log == ["gateway refuses our login {'gateway': 'north', 'status': 407, 'times': 1}"]
-    (refusal,) = responses(kit.answer(third, 503))
-    assert refusal.message.status == 500
+    (rejection,) = responses(kit.answer(third, 503))
+    assert rejection.message.status == 500
 
 
 def test_challenge_after_cancel_is_not_retried_or_forwarded(kit: PolicyKit) -> None:
@@ -154,15 +154,15 @@ def test_stale_nonce_is_retried(kit: PolicyKit) -> None:
 
 def test_challenge_is_forwarded_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
     kit.gateway("north", up=False)
-    (refusal,) = responses(kit.answer(call(kit), 407, headers=challenge()))
-    assert refusal.message.status == 407
+    (rejection,) = responses(kit.answer(call(kit), 407, headers=challenge()))
+    assert rejection.message.status == 407
 
 
 def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
     kit = trunk_kit(tmp_path, "async def on_request(request):\n    request.relay()\n")
     (invite,) = requests(kit.request("INVITE", "sip:+4930@192.0.2.50"))
-    (refusal,) = responses(kit.answer(invite, 407, headers=challenge()))
-    assert refusal.message.status == 407
+    (rejection,) = responses(kit.answer(invite, 407, headers=challenge()))
+    assert rejection.message.status == 407
 
 
 def test_untracked_call_keeps_its_cseq_when_resent(
@@ -206,9 +206,9 @@ def test_requests_after_authenticated_reinvite_use_shifted_cseq(kit: PolicyKit) 
     assert again.message.cseq == number + 1
     # the policy kit needs it to build the ACK
     routes = {"Record-Route": answer.header("Record-Route") or ""}
-    (taken,) = responses(kit.answer(again, 200, headers=routes))
-    assert taken.message.cseq == number
-    (ack,) = kit.follow_up(taken, "ACK")
+    (response,) = responses(kit.answer(again, 200, headers=routes))
+    assert response.message.cseq == number
+    (ack,) = kit.follow_up(response, "ACK")
     assert ack.message.cseq == number + 1
     (bye,) = kit.follow_up(answer, "BYE")
     assert bye.message.cseq > number + 1
@@ -246,29 +246,29 @@ def test_challenge_from_callee_phone_gets_no_gateway_credentials(kit: PolicyKit)
     (answer,) = responses(kit.answer(requests(sent)[0], 200))
     kit.follow_up(answer, "ACK")
     (bye,) = kit.follow_up(answer, "BYE")
-    (refusal,) = kit.answer(bye, 407, headers=challenge())
-    assert refusal.message.status == 407
+    (rejection,) = kit.answer(bye, 407, headers=challenge())
+    assert rejection.message.status == 407
 
 
 def test_challenge_from_caller_gets_no_gateway_credentials(kit: PolicyKit) -> None:
     invite = call(kit)
     kit.follow_up(responses(kit.answer(invite, 200))[0], "ACK")
     (bye,) = callee_sends(kit, invite, "BYE", 1)
-    (refusal,) = kit.answer(bye, 407, headers=challenge())
-    assert (refusal.to, refusal.message.status) == (invite.to, 407)
+    (rejection,) = kit.answer(bye, 407, headers=challenge())
+    assert (rejection.to, rejection.message.status) == (invite.to, 407)
 
 
 @pytest.mark.parametrize(
-    ("elsewhere", "user"), [("192.0.2.70", None), ("192.0.2.51", None), ("192.0.2.50", b"Us")]
+    ("new_target", "user"), [("192.0.2.70", None), ("192.0.2.51", None), ("192.0.2.50", b"Us")]
 )
 def test_credentials_go_only_to_their_gateway_when_policy_retargets(
-    tmp_path: Path, elsewhere: str, user: bytes | None
+    tmp_path: Path, new_target: str, user: bytes | None
 ) -> None:
     """The policy retargets an in-dialog request after the gateway has rejected it."""
-    kit = trunk_kit(tmp_path, RETARGETING_POLICY.format(elsewhere))
+    kit = trunk_kit(tmp_path, RETARGETING_POLICY.format(new_target))
     (bye,) = kit.follow_up(answered_call(kit), "BYE")
     (moved,) = kit.answer(bye, 403)
-    assert moved.to.host == elsewhere.encode()
+    assert moved.to.host == new_target.encode()
     (sent,) = kit.answer(moved, 407, headers=challenge())
     if user is None:
         assert sent.message.status == 407
@@ -387,17 +387,17 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     # the same client nonce each time
     kit.world.worker.features[Gateways].random_float = lambda: 0.5
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
-    own, found, told, heard = kit.world.bridge_manager.in_dialog_sender, set(), [], []
+    own, digests, statuses, received = kit.world.bridge_manager.in_dialog_sender, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode(*kit.world.dialog_table.scan(0, 1000)[0][0])
-        what = "INVITE", number, told.append, RequestContent(body=body)
+        arguments = "INVITE", number, statuses.append, RequestContent(body=body)
         own.send_in_dialog_request(
-            record, record.callees[0], False, *what, on_response=heard.append
+            record, record.callees[0], False, *arguments, on_response=received.append
         )
         (again,) = requests(kit.answer(kit.world.collect()[0], 407, headers=covers))
-        found.add(digest_params(again)[b"response"])
+        digests.add(digest_params(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
-    assert (len(found), told, [each.status for each in heard]) == (2, [200] * 3, [200] * 3)
+    assert (len(digests), statuses, [each.status for each in received]) == (2, [200] * 3, [200] * 3)
 
 
 def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
@@ -441,7 +441,7 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
         lambda record: not store_transfer_state(record, plan)
     )
     transfer = bridge_manager.get_or_create_transfer(key)
-    transfer.request_transferee_offer(lambda said, offer: None)
+    transfer.request_transferee_offer(lambda sdp, offer: None)
     (first,) = requests(kit.world.collect())
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     lines = b"Content-Type: application/sdp\r\n"

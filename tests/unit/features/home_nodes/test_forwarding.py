@@ -62,45 +62,49 @@ def phones(directory: Path, *registered: tuple[int, int]) -> list[Target]:
 
 
 def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
-    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     targets = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
-    here = home_router(BERLIN, {2: MUNICH, 3: MUNICH})
-    away, near = here.select_contacts(asked, CALLED, targets)
-    assert (away.uri, away.q, away.response_timeout) == (CALLED, 900, 2.0)
-    assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
-    assert near.uri == b"sip:bob@10.0.0.0"
-    near.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
-    assert here.remote_target_after_push(invite(), CALLED, near) is None, (
+    router = home_router(BERLIN, {2: MUNICH, 3: MUNICH})
+    remote, local = router.select_contacts(received, CALLED, targets)
+    assert (remote.uri, remote.q, remote.response_timeout) == (CALLED, 900, 2.0)
+    assert remote.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
+    assert local.uri == b"sip:bob@10.0.0.0"
+    local.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
+    assert router.remote_target_after_push(invite(), CALLED, local) is None, (
         "a phone that re-registers here after a push is called from here"
     )
-    asked.is_from_peer_node = True
-    assert here.select_contacts(asked, CALLED, targets) == [near], (
+    received.is_from_peer_node = True
+    assert router.select_contacts(received, CALLED, targets) == [local], (
         "a call from a peer is never forwarded back"
     )
 
 
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
-    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     binding = Binding(b"sip:bob@10.0.0.1")
     binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
-    here, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
-    assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
-    assert here.remote_target_after_push(invite(), CALLED, phone) is None, (
+    router, (phone,) = home_router(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
+    assert router.select_contacts(received, CALLED, [phone])[0].q < 0
+    assert router.remote_target_after_push(invite(), CALLED, phone) is None, (
         "it is not a push notification client"
     )
     phone.push_client = PushablePhone._make([b""] * len(PushablePhone._fields))
-    assert here.remote_target_after_push(invite(), CALLED, phone).q == phone.q
+    assert router.remote_target_after_push(invite(), CALLED, phone).q == phone.q
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
-    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
-    (away,) = home_router(BERLIN, {2: MUNICH}).select_contacts(asked, CALLED, phones(tmp_path, (2, 1)))
+    received: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    (remote,) = home_router(BERLIN, {2: MUNICH}).select_contacts(
+        received, CALLED, phones(tmp_path, (2, 1))
+    )
     munich = home_router(MUNICH, {1: BERLIN})
-    assert munich.is_from_peer(invite(route=away.path))
-    assert munich.is_from_peer(invite(route=b"<sip:192.0.2.7;lr>, " + away.path))
-    assert not munich.is_from_peer(invite(b"another", away.path))
-    assert not munich.is_from_peer(parse(invite(route=away.path).data.replace(b"tag=a", b"tag=b")))
-    assert not home_router(BERLIN, {2: MUNICH}).is_from_peer(invite(route=away.path))
+    assert munich.is_from_peer(invite(route=remote.path))
+    assert munich.is_from_peer(invite(route=b"<sip:192.0.2.7;lr>, " + remote.path))
+    assert not munich.is_from_peer(invite(b"another", remote.path))
+    assert not munich.is_from_peer(
+        parse(invite(route=remote.path).data.replace(b"tag=a", b"tag=b"))
+    )
+    assert not home_router(BERLIN, {2: MUNICH}).is_from_peer(invite(route=remote.path))
 
 
 @pytest.mark.parametrize(
@@ -121,18 +125,18 @@ def test_phone_reached_over_tls_is_private(tmp_path, uri, received, private):
 
 
 def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
-    found = []
+    results = []
     for origin in (2, 9):
         binding = Binding(b"sip:bob@10.0.0.7")
         binding.origin, binding.received = origin, b"203.0.113.7:1;transport=tcp;flow=5"
         (tmp_path / str(origin)).mkdir()
-        found += looked_up(tmp_path / str(origin), [binding])
+        results += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
     worker.features[HomeNodeRouter], worker.flow_tables = (
         home_router(BERLIN, {2: MUNICH}),
         FlowTables([FlowTable.create(0, 7)]),
     )
-    assert [phone.origin for phone in filter_reachable_bindings(worker, found)] == [2]
+    assert [phone.origin for phone in filter_reachable_bindings(worker, results)] == [2]
 
 
 @pytest.mark.parametrize(("method", "count"), [("INVITE", 1), ("OPTIONS", 0)])
@@ -148,8 +152,8 @@ def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path,
         PushNotifier(worker, request_store),
         FlowTables([FlowTable.create(0, 7)]),
     )
-    asked = Request(worker, request(method), CALLER, 0)
-    assert len(reachable_targets(worker, asked, CALLED, [phone])) == count
+    received = Request(worker, request(method), CALLER, 0)
+    assert len(reachable_targets(worker, received, CALLED, [phone])) == count
 
 
 async def rejecting_policy(request) -> None:
@@ -165,11 +169,11 @@ async def messaging_policy(request) -> None:
     await request.send_request("MESSAGE", "sip:bob@example.com", body="Hello")
 
 
-def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, World, ScriptedPhone]:
+def two_homes(parent: Path, policy=None, **more: Any) -> tuple[World, World, ScriptedPhone]:
     """Return node Berlin running `policy`, node Munich, and bob's phone registered at Munich."""
     nodes = []
     for number, (own, script) in enumerate(((BERLIN, policy), (MUNICH, rejecting_policy)), 1):
-        directory = folder_of_all / str(number)
+        directory = parent / str(number)
         directory.mkdir()
         push = PushRules((b"apns",), 604_800)
         node = World(directory, script, listeners=(own.decode(),), node=number, push=push, **more)
@@ -191,8 +195,12 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     (message,) = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
     assert str(message) == "198.51.100.1:5060 MESSAGE sip:bob@example.com"
-    (there,) = munich.deliver(message.data, address(BERLIN.decode()))
-    assert (there.to, there.message.body, there.header("Record-Route")) == (bob.at, b"Hello", None)
+    (delivered,) = munich.deliver(message.data, address(BERLIN.decode()))
+    assert (delivered.to, delivered.message.body, delivered.header("Record-Route")) == (
+        bob.at,
+        b"Hello",
+        None,
+    )
 
 
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
@@ -211,11 +219,11 @@ def test_unresponsive_home_node_times_out_after_two_seconds(tmp_path):
     berlin, _, _ = two_homes(tmp_path)
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
-    told = [
+    responses = [
         [datagram.line for datagram in berlin.wait(time) if datagram.to == alice.at]
         for time in (1.9, 0.2)
     ]
-    assert told == [[], ["408 Request Timeout"]]
+    assert responses == [[], ["408 Request Timeout"]]
 
 
 def test_message_via_home_node_has_no_short_timeout(tmp_path):
@@ -244,10 +252,10 @@ def test_home_node_forwards_call_from_peer_without_running_policy(tmp_path):
     )
     munich.deliver(bob.register(expires="0"), bob.at)
     (again,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
-    *_, answer = munich.deliver(again.data, address(BERLIN.decode()))
-    assert answer.message.status == 480
-    stranger = munich.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
-    assert stranger[-1].message.status == 403
+    *_, response = munich.deliver(again.data, address(BERLIN.decode()))
+    assert response.message.status == 480
+    from_outside = munich.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
+    assert from_outside[-1].message.status == 403
 
 
 def test_cancel_after_crash_reaches_home_node(tmp_path):
@@ -276,12 +284,12 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
     berlin.wait(2)
     for port, token in ((5062, "=1"), (5064, "=2")):
-        there = contact.format(port).replace("=1", token)
-        munich.deliver(mobile.register(contact=there), mobile.at)
+        new_contact = contact.format(port).replace("=1", token)
+        munich.deliver(mobile.register(contact=new_contact), mobile.at)
     stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")[1]
     payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
     commit_location_record(berlin.location, b"bob@example.com", stamp, payload)
     (invite,) = (one for one in berlin.wait(0.4) if b";woken=" in one.message.request_uri)
     assert invite.to.hostport == MUNICH
-    rung = munich.deliver(invite.data, address(BERLIN.decode()))[1:]
-    assert [one.line for one in rung] == ["INVITE sip:bob@192.0.2.9:5062;wakes"]
+    invites = munich.deliver(invite.data, address(BERLIN.decode()))[1:]
+    assert [one.line for one in invites] == ["INVITE sip:bob@192.0.2.9:5062;wakes"]

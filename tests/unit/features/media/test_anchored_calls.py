@@ -23,14 +23,14 @@ RELIABLE = f"{SDP_CONTENT_TYPE}|Require: 100rel|RSeq: 1"
 
 
 @pytest.fixture(params=(anchored, anchored_b2bua))
-def stage(request, tmp_path):
+def proxy(request, tmp_path):
     """Run each test with and without B2BUA mode; the media relay always sees the original tags."""
     return MediaProxy(tmp_path, request.param)
 
 
 @pytest.fixture
-def call(stage):
-    return Call(stage)
+def call(proxy):
+    return Call(proxy)
 
 
 def test_relay_gets_offer_answer_and_delete(call):
@@ -50,16 +50,16 @@ def test_relay_gets_offer_answer_and_delete(call):
 
 
 def test_second_call_with_same_key_is_deleted_by_its_callers_tag(tmp_path):
-    call = Call(stage := MediaProxy(tmp_path))
+    call = Call(proxy := MediaProxy(tmp_path))
     call.set_up()
-    alice, carol = call.alice, stage.phone("carol", 3)
+    alice, carol = call.alice, proxy.phone("carol", 3)
     names = {
         "call_id": alice.call_id,
         "from": alice.local,
         "headers": SDP_CONTENT_TYPE,
         "body": sdp(6000),
     }
-    stage.send(carol, carol.request("INVITE", call.bob.aor, **names))
+    proxy.send(carol, carol.request("INVITE", call.bob.aor, **names))
     call.reply(call.bob, 486, "INVITE"), call.sweep()
     assert call.relay.pop_commands() == ["offer alice2 6000", "delete alice2"]
     assert len(call.relay.calls) == 1, "the first one goes on"
@@ -232,8 +232,8 @@ def test_relay_uses_fork_that_answered_not_last_early_media(call):
     call.send_invite()
     assert call.reply(call.bob, 183, "INVITE", sdp(5000)) == 15000
     assert call.reply(carol, 183, "INVITE", sdp(6000)) == 16000
-    told = ["offer alice2 4000", "answer alice2 bob 5000", "answer alice2 carol 6000"]
-    assert call.relay.pop_commands() == told
+    commands = ["offer alice2 4000", "answer alice2 bob 5000", "answer alice2 carol 6000"]
+    assert call.relay.pop_commands() == commands
     assert call.reply(call.bob, 200, "INVITE") == 0
     assert call.relay.pop_commands() == ["answer alice2 bob 5000"]
 
@@ -306,30 +306,30 @@ def test_responses_keep_their_order_while_waiting_for_relay(call):
 
 @pytest.mark.parametrize("failure", ["silence", "error"])
 def test_new_call_fails_over_to_next_relay(tmp_path, failure):
-    stage = MediaProxy(tmp_path, relay_count=2)
-    call = Call(stage)
+    proxy = MediaProxy(tmp_path, relay_count=2)
+    call = Call(proxy)
     call.send_invite()
-    first, second = stage.relays if stage.relays[0].command_log else stage.relays[::-1]
+    first, second = proxy.relays if proxy.relays[0].command_log else proxy.relays[::-1]
     call.reply(call.bob, 486, "INVITE")
     first.pop_commands()
     first.is_unresponsive, first.failure = failure == "silence", b"Ran out of ports"
     for _ in range(8):  # until a call is assigned to the first relay
         call.send_invite()
-        stage.wait(1)
+        proxy.wait(1)
         call.reply(call.bob, 486, "INVITE")
     assert first.pop_commands()
     assert len([each for each in second.pop_commands() if each.startswith("offer")]) == 8
-    engines = stage.world.worker.features[MediaAnchor].relay_client
+    relay_client = proxy.world.worker.features[MediaAnchor].relay_client
     assert (
-        engines.is_relay_down(first.name)
-        == bool(engines.deferred_session_deletes)
+        relay_client.is_relay_down(first.name)
+        == bool(relay_client.deferred_session_deletes)
         == (failure == "silence")
     )
     first.is_unresponsive, first.failure = False, b""
-    engines.tick()
-    engines.tick()
-    assert not engines.is_relay_down(first.name)
-    assert not engines.deferred_session_deletes
+    relay_client.tick()
+    relay_client.tick()
+    assert not relay_client.is_relay_down(first.name)
+    assert not relay_client.deferred_session_deletes
 
 
 @pytest.mark.parametrize(
@@ -347,10 +347,10 @@ def test_relay_errors_and_timeouts_are_logged(call):
     call.send_invite()
     call.relay.is_unresponsive = True
     call.send_invite(), call.proxy.wait(3)
-    engine = {"engine": call.relay.name}
+    fields = {"engine": call.relay.name}
     assert [event[1:] for event in call.proxy.world.log.events if event[1].startswith("media")] == [
-        ("media relay returned an error", engine | {"reason": b"Ran out of ports"}),
-        ("media relay is down", engine),
+        ("media relay returned an error", fields | {"reason": b"Ran out of ports"}),
+        ("media relay is down", fields),
     ]
 
 
@@ -392,15 +392,15 @@ def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
 
 def test_pending_relay_commands_are_limited(call):
     call.relay.is_unresponsive = True
-    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
-    answers: list[object] = []
+    relay_client = call.proxy.world.worker.features[MediaAnchor].relay_client
+    results: list[object] = []
     for _ in range(MAX_PENDING_MEDIA_REQUESTS + 1):
-        engines.send_command(call.relay.name, {"command": "ping"}, answers.append)
-    assert answers == [None]
+        relay_client.send_command(call.relay.name, {"command": "ping"}, results.append)
+    assert results == [None]
     assert call.proxy.world.count("sipherd:media_questions_refused") == 1
     call.proxy.wait(1)
-    assert len(answers) == MAX_PENDING_MEDIA_REQUESTS + 1
-    assert not engines.pending_commands
+    assert len(results) == MAX_PENDING_MEDIA_REQUESTS + 1
+    assert not relay_client.pending_commands
 
 
 @pytest.mark.parametrize(("packets", "silent"), [(120, ["callee"]), (0, ["callee", "caller"])])
@@ -421,10 +421,10 @@ def test_cdr_includes_rtcp_loss_and_jitter(call):
     # bob's phone only rang
     parties = {"alice2": party(100, 20), "carol": party(9), "bob": party(0)}
     call.relay.delete_result = {"tags": parties, "SSRC": {"7": reported}}
-    heard = {"lost_percent": 3, "jitter_ms": 12}
+    quality = {"lost_percent": 3, "jitter_ms": 12}
     assert call.hang_up_and_get_cdr()["media"] == {
-        "caller": {"packets": 120, **heard},
-        "callee": {"packets": 9, **heard},
+        "caller": {"packets": 120, **quality},
+        "callee": {"packets": 9, **quality},
     }
 
 
@@ -445,10 +445,10 @@ def party(*streams: int) -> dict:
 
 
 def test_call_uses_relay_set_chosen_by_policy(tmp_path):
-    stage = MediaProxy(tmp_path, anchoring(engines=2))
-    engines = stage.world.worker.features[MediaAnchor].relay_client
-    engines.set_relays({0: [], 2: list(engines.relays_by_name.values())})
-    Call(stage).set_up()
+    proxy = MediaProxy(tmp_path, anchoring(engines=2))
+    relay_client = proxy.world.worker.features[MediaAnchor].relay_client
+    relay_client.set_relays({0: [], 2: list(relay_client.relays_by_name.values())})
+    Call(proxy).set_up()
 
 
 def test_cdr_of_recorded_call_lists_its_files(tmp_path):
@@ -485,17 +485,17 @@ def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         *(("webrtc", "isdn"), ("isdn", "rtp")),
         *(("", "", each) for each in ((), ("inside",), ("in side", "out"))),
         *(("", "", None, False, 0, each) for each in ("PCMA", ("PCMA PCMU",), ("",))),
     ],
 )
-def test_invalid_anchor_media_arguments_raise(tmp_path, words):
+def test_invalid_anchor_media_arguments_raise(tmp_path, arguments):
     async def policy(request) -> None:
         with pytest.raises(ValueError, match=r"media profile must|two interface names|codecs must"):
-            anchor_request_media(request, *words)
+            anchor_request_media(request, *arguments)
         request.reply(480)
 
     call = Call(MediaProxy(tmp_path, policy))

@@ -20,26 +20,26 @@ def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_relay):
         else:
             call.relay(call.lookup())
 
-    call = Call(stage := MediaProxy(tmp_path, policy))
-    carol, bob = stage.phone("carol", 3), call.bob
+    call = Call(proxy := MediaProxy(tmp_path, policy))
+    carol, bob = proxy.phone("carol", 3), call.bob
     call.set_up()
     call.transfer(bob, (carol, 6000))
-    offer = stage.relay.commands[-1]
+    offer = proxy.relay.commands[-1]
     assert (offer[b"from-tag"], offer[b"to-tag"]) == (b"bob", b"alice2")
     assert offer.get(b"endpoint-learning") == ([b"off"] if has_relay else None)
 
 
 def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
     """At the second transfer the transferee is already in a bridged call."""
-    call = Call(stage := MediaProxy(tmp_path, transferring))
-    alice, bob, carol, dave = call.alice, call.bob, stage.phone("carol", 3), stage.phone("dave", 4)
+    call = Call(proxy := MediaProxy(tmp_path, transferring))
+    alice, bob, carol, dave = call.alice, call.bob, proxy.phone("carol", 3), proxy.phone("dave", 4)
     call.set_up()
     call.transfer(bob, (carol, 6000), (alice, 4000))
-    stage.send(carol, carol.in_dialog("REFER", headers="Refer-To: <sip:dave@example.com>"))
-    stage.wait(0)
+    proxy.send(carol, carol.in_dialog("REFER", headers="Refer-To: <sip:dave@example.com>"))
+    proxy.wait(0)
     call.reply(dave, 200, "INVITE", sdp(7000))
-    stage.wait(0)
-    offer = stage.relay.commands[-1]
+    proxy.wait(0)
+    offer = proxy.relay.commands[-1]
     assert (offer[b"to-tag"], offer[b"endpoint-learning"]) == (b"alice2", [b"off"])
 
 
@@ -57,46 +57,50 @@ def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_relay):
             request.record_route()
             request.relay(request.lookup())
 
-    call = Call(stage := MediaProxy(tmp_path, policy, streams=("ws:192.0.2.100:8080",)))
-    browser = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
-    alice, carol = call.alice, stage.phone("carol", 3)
+    call = Call(proxy := MediaProxy(tmp_path, policy, streams=("ws:192.0.2.100:8080",)))
+    browser = proxy.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
+    alice, carol = call.alice, proxy.phone("carol", 3)
     call.request(alice, "INVITE", sdp(4000), uri=browser.aor, is_initial=True)
     call.reply(browser, 200, "INVITE", sdp(7000) + ("" if has_relay else "a=ice-ufrag:x\r\n"))
     call.ack()
     call.transfer(alice)
-    stage.relay.commands.clear()
+    proxy.relay.commands.clear()
     call.reply(carol, 200, "INVITE", sdp(6000))
-    stage.wait(0)
-    told = [(command[b"command"], command[b"ICE"]) for command in stage.relay.commands]
+    proxy.wait(0)
+    commands = [(command[b"command"], command[b"ICE"]) for command in proxy.relay.commands]
     both = [(b"answer", b"remove"), (b"offer", b"force")]
-    assert told == (both if has_relay else [(b"offer", b"force")])
-    call.reply(browser, 200, "INVITE", sdp(7000)), stage.wait(0)
-    stage.relay.commands.clear()
+    assert commands == (both if has_relay else [(b"offer", b"force")])
+    call.reply(browser, 200, "INVITE", sdp(7000)), proxy.wait(0)
+    proxy.relay.commands.clear()
     call.request(carol, "INVITE", sdp(6002))
-    assert [command[b"ICE"] for command in stage.relay.commands] == [ice for _, ice in told], (
+    assert [command[b"ICE"] for command in proxy.relay.commands] == [ice for _, ice in commands], (
         "later too"
     )
 
 
-@pytest.mark.parametrize("named", ["bob", "carol"])
-def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, named):
+@pytest.mark.parametrize("anchored_user", ["bob", "carol"])
+def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, anchored_user):
     async def policy(request) -> None:
         call = await request.transfer() if request.method == "REFER" else request
         if call is None:
             return
-        if call.method == "INVITE" and not call.in_dialog and call.uri.user != named.encode():
+        if (
+            call.method == "INVITE"
+            and not call.in_dialog
+            and call.uri.user != anchored_user.encode()
+        ):
             call.record_route()
             call.relay(call.lookup())
         else:
             await anchored(call)
 
-    call = Call(stage := MediaProxy(tmp_path, policy))
-    alice, bob, carol = call.alice, call.bob, stage.phone("carol", 3)
+    call = Call(proxy := MediaProxy(tmp_path, policy))
+    alice, bob, carol = call.alice, call.bob, proxy.phone("carol", 3)
     call.send_invite()
     call.reply(bob, 200, "INVITE", sdp(5000))
     call.ack()
     call.transfer(bob, (carol, 6000), (alice, 4000))
-    stage.wait(3)
+    proxy.wait(3)
     assert call.request(carol, "INVITE", sdp(6002)) == 16_002
     assert call.reply(alice, 200, "INVITE", sdp(4002)) == 14_002
     assert call.request(alice, "INVITE", sdp(4004)) == 14_004
@@ -104,51 +108,53 @@ def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, named):
 
 def test_bridged_sdp_passes_through_both_relays(tmp_path):
     """Each leg keeps its media relay, so each party sees only the address of its own relay."""
-    call = Call(stage := MediaProxy(tmp_path, transferring))
-    alice, bob, carol = call.alice, call.bob, stage.phone("carol", 3)
+    call = Call(proxy := MediaProxy(tmp_path, transferring))
+    alice, bob, carol = call.alice, call.bob, proxy.phone("carol", 3)
     call.set_up()
     call.transfer(bob, (carol, 6000), (alice, 4000))
     call.reply(bob, 200, "NOTIFY")
-    stage.wait(3)
-    stage.relay.pop_commands()
+    proxy.wait(3)
+    proxy.relay.pop_commands()
     assert call.request(carol, "INVITE", sdp(6002)) == 26_002
     assert call.reply(alice, 200, "INVITE", sdp(4002)) == 24_002
-    told = [each.split() for each in stage.relay.pop_commands()]
-    assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
-    assert [each[-1] for each in told] == ["6002", "16002", "4002", "14002"]
-    assert [each[1:3] for each in told[1:3]] == [["bob", "alice2"]] * 2  # with the tags of that leg
+    commands = [each.split() for each in proxy.relay.pop_commands()]
+    assert [each[0] for each in commands] == ["offer", "offer", "answer", "answer"]
+    assert [each[-1] for each in commands] == ["6002", "16002", "4002", "14002"]
+    assert [each[1:3] for each in commands[1:3]] == [
+        ["bob", "alice2"]
+    ] * 2  # with the tags of that leg
     assert call.request(alice, "INVITE", sdp(4004)) == 24_004
-    stage.relay.pop_commands()
+    proxy.relay.pop_commands()
     assert call.reply(carol, 488, "INVITE") == 0
-    undone = {each.rpartition(" ")[0] for each in stage.relay.pop_commands()}
+    undone = {each.rpartition(" ")[0] for each in proxy.relay.pop_commands()}
     assert len(undone) == 4, "offer and answer of before, in both calls"
 
 
-@pytest.mark.parametrize("dies", [False, True])
-def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, dies):
+@pytest.mark.parametrize("crashes", [False, True])
+def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, crashes):
     """The SDP in the 200 is a new offer, not an answer to that party's previous offer."""
-    call = Call(stage := MediaProxy(tmp_path, transferring))
-    alice, carol = call.alice, stage.phone("carol", 3)
+    call = Call(proxy := MediaProxy(tmp_path, transferring))
+    alice, carol = call.alice, proxy.phone("carol", 3)
     call.set_up()
     call.transfer(call.bob, (carol, 6000), (alice, 4000))
     call.request(carol, "INVITE", sdp(6002)), call.reply(alice, 200, "INVITE", sdp(4002))
-    stage.relay.pop_commands()
+    proxy.relay.pop_commands()
     assert call.request(carol, "INVITE") == 0
-    if dies:
-        stage.restart()
+    if crashes:
+        proxy.restart()
     assert call.reply(alice, 200, "INVITE", sdp(4004)) == 24_004
     assert call.request(carol, "ACK", sdp(6004)) == 26_004
-    told = [each.split() for each in stage.relay.pop_commands()]
-    assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
-    hers = ("offer", "4004"), ("answer", "16004")
-    assert [told[0], told[3]] == [[kind, "alice2", "bob", port] for kind, port in hers]
+    commands = [each.split() for each in proxy.relay.pop_commands()]
+    assert [each[0] for each in commands] == ["offer", "offer", "answer", "answer"]
+    expected = ("offer", "4004"), ("answer", "16004")
+    assert [commands[0], commands[3]] == [[kind, "alice2", "bob", port] for kind, port in expected]
 
 
 def test_browser_gets_webrtc_answer_from_replacement_worker(tmp_path):
-    call = Call(stage := MediaProxy(tmp_path, streams=("ws:192.0.2.100:8080",)))
-    call.alice = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
-    call.send_invite(), stage.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
-    assert stage.relay.commands[-1][b"ICE"] == b"force"
+    call = Call(proxy := MediaProxy(tmp_path, streams=("ws:192.0.2.100:8080",)))
+    call.alice = proxy.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
+    call.send_invite(), proxy.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
+    assert proxy.relay.commands[-1][b"ICE"] == b"force"
 
 
 def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
@@ -160,21 +166,21 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
             assert anchor_request_media(request)
         await parking_slots(request)
 
-    call = Call(stage := MediaProxy(tmp_path, policy))
+    call = Call(proxy := MediaProxy(tmp_path, policy))
     for phone, port in ((call.alice, 4000), (call.bob, 5000)):
         call.request(phone, "INVITE", sdp(port), uri="sip:701@example.com", is_initial=True)
-        stage.send(phone, phone.ack(phone.final_response()))
+        proxy.send(phone, phone.ack(phone.final_response()))
     assert port_in(call.bob.final_response()) == 10_009
     assert call.bob.last("INVITE").body == b"", "his engine makes of his offer what she gets"
 
 
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
-    call = Call(stage := MediaProxy(tmp_path))
+    call = Call(proxy := MediaProxy(tmp_path))
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
-    bridge_manager = stage.world.bridge_manager
+    bridge_manager = proxy.world.bridge_manager
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(
         create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two")).key
     )
-    stage.deliver(stage.world.collect())
-    call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
+    proxy.deliver(proxy.world.collect())
+    call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
     assert port_in(call.alice.last("ACK")) == 24_000, "offer and answer have passed it"

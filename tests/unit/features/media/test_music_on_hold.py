@@ -17,59 +17,59 @@ NO_MUSIC = "no music: the engine cannot play it"
 
 def parking_proxy(tmp_path, music: str) -> tuple[MediaProxy, list[object]]:
     """Return a `MediaProxy` that parks calls, and the list that collects its log warnings."""
-    stage, told = MediaProxy(tmp_path, with_registrar(parking_slots)), []
-    worker = stage.world.worker
+    proxy, warnings = MediaProxy(tmp_path, with_registrar(parking_slots)), []
+    worker = proxy.world.worker
     worker.features[MediaAnchor].music_file = music
-    worker.log.warning = lambda event, **fields: told.append((event, fields))
-    return stage, told
+    worker.log.warning = lambda event, **fields: warnings.append((event, fields))
+    return proxy, warnings
 
 
-def park(stage: MediaProxy, name: str) -> None:
+def park(proxy: MediaProxy, name: str) -> None:
     """Call a parking slot from phone `name`, then hang up."""
-    caller = stage.phone(name, "198.51.100.7:5060")
+    caller = proxy.phone(name, "198.51.100.7:5060")
     caller.call_id = name
-    stage.send(
+    proxy.send(
         caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4_000))
     )
     answer = caller.final_response("")
     assert (port_in(answer), b"a=sendrecv" in answer.body) == (10_009, True)
-    stage.send(caller, caller.ack(answer))
-    stage.send(caller, caller.in_dialog("BYE"))
+    proxy.send(caller, caller.ack(answer))
+    proxy.send(caller, caller.in_dialog("BYE"))
 
 
 def test_music_starts_once_caller_is_parked(tmp_path):
-    stage, warned = parking_proxy(tmp_path, "/music.wav")
-    park(stage, "carrier")
-    kinds = [each.partition(" ")[0] for each in stage.relay.pop_commands()]
+    proxy, warned = parking_proxy(tmp_path, "/music.wav")
+    park(proxy, "carrier")
+    kinds = [each.partition(" ")[0] for each in proxy.relay.pop_commands()]
     assert kinds == ["offer", "answer", "play"]
-    told = next(each for each in stage.relay.commands if each[b"command"] == b"play media")
-    assert told[b"file"] == b"/music.wav"
-    assert told[b"repeat-times"] > 1_000
+    command = next(each for each in proxy.relay.commands if each[b"command"] == b"play media")
+    assert command[b"file"] == b"/music.wav"
+    assert command[b"repeat-times"] > 1_000
     assert warned == []
 
 
 def test_music_stops_when_call_is_retrieved(tmp_path):
-    stage, _ = parking_proxy(tmp_path, "/music.wav")
-    carrier, desk = stage.phone("carrier", "198.51.100.7:5060"), stage.phone("desk", 1)
+    proxy, _ = parking_proxy(tmp_path, "/music.wav")
+    carrier, desk = proxy.phone("carrier", "198.51.100.7:5060"), proxy.phone("desk", 1)
     for phone in (carrier, desk):
-        stage.send(
+        proxy.send(
             phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp(4_000))
         )
-        stage.send(phone, phone.ack(phone.final_response("")))
-        stage.wait(0)
-    stage.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=sdp(4_000)))
-    stage.wait(1)
-    told = [each for each in stage.relay.pop_commands() if " media " in each]
+        proxy.send(phone, phone.ack(phone.final_response("")))
+        proxy.wait(0)
+    proxy.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=sdp(4_000)))
+    proxy.wait(1)
+    commands = [each for each in proxy.relay.pop_commands() if " media " in each]
     tag = carrier.final_response("").from_tag.decode()
-    assert told == [f"play media {tag}", f"stop media {tag}"]
+    assert commands == [f"play media {tag}", f"stop media {tag}"]
 
 
 def test_caller_parked_by_transfer_hears_music(tmp_path):
-    call = Call(stage := parking_proxy(tmp_path, "/music.wav")[0])
+    call = Call(proxy := parking_proxy(tmp_path, "/music.wav")[0])
     call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
-    stage.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
-    stage.wait(0)
-    call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
+    proxy.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
+    proxy.wait(0)
+    call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
     assert [each for each in call.relay.pop_commands() if " media " in each][-1].startswith("play ")
 
 
@@ -78,60 +78,60 @@ def test_parked_call_keeps_relay_options_of_policy(tmp_path):
         anchor_request_media(request, record=True)
         await parking_slots(request)
 
-    stage = MediaProxy(tmp_path, with_registrar(policy))
-    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
-    park(stage, "carrier")
-    assert stage.relay.commands[0][b"record-call"] == b"yes"
+    proxy = MediaProxy(tmp_path, with_registrar(policy))
+    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
+    park(proxy, "carrier")
+    assert proxy.relay.commands[0][b"record-call"] == b"yes"
 
 
 def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
-    call = Call(stage := parking_proxy(tmp_path, "")[0])
+    call = Call(proxy := parking_proxy(tmp_path, "")[0])
     (
         call.request(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", is_initial=True),
         call.ack(),
     )
-    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
+    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
     call.request(call.alice, "INVITE", sdp(4002))
     assert b"a=inactive" in call.alice.final_response().body
 
 
 def test_playback_failure_is_logged_once_per_relay(tmp_path):
-    stage, warned = parking_proxy(tmp_path, "/music.wav")
-    stage.relay.can_play_media = False
+    proxy, warned = parking_proxy(tmp_path, "/music.wav")
+    proxy.relay.can_play_media = False
     for name in ("one", "two"):
-        park(stage, name)
+        park(proxy, name)
     on_play_response(
-        stage.world.worker.features.get(MediaAnchor),
+        proxy.world.worker.features.get(MediaAnchor),
         "other",
         {b"result": b"error", b"error-reason": b"none"},
     )
-    engines = stage.relay.name, "other"
-    assert warned == [(NO_MUSIC, {"engine": engine, "reason": b"none"}) for engine in engines]
+    relay_names = proxy.relay.name, "other"
+    assert warned == [(NO_MUSIC, {"engine": relay, "reason": b"none"}) for relay in relay_names]
 
 
 def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
-    call = Call(stage := MediaProxy(tmp_path))
-    media, call.offer = stage.world.worker.features.get(MediaAnchor), ""
-    media.music_file, stage.relay.can_play_media = "/music.wav", False
+    call = Call(proxy := MediaProxy(tmp_path))
+    media, call.offer = proxy.world.worker.features.get(MediaAnchor), ""
+    media.music_file, proxy.relay.can_play_media = "/music.wav", False
     call.send_invite()
-    for how in (start_music, stop_music):  # the call is not on any relay yet
-        how(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
+    for action in (start_music, stop_music):  # the call is not on any relay yet
+        action(media, media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2"), b"bob")
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     dialog = media.worker.dialog_tracker.get_dialog(b"alice-2\0alice2")
     stop_music(media, dialog, b"bob")
-    assert stage.relay.pop_commands() == ["offer bob alice2 5000", "stop media bob"]
-    stage.relay.is_unresponsive = True
-    start_music(media, dialog, b"bob"), stage.wait(1)
-    warned = [event for level, event, _ in stage.world.log.events if level != "debug"]
+    assert proxy.relay.pop_commands() == ["offer bob alice2 5000", "stop media bob"]
+    proxy.relay.is_unresponsive = True
+    start_music(media, dialog, b"bob"), proxy.wait(1)
+    warned = [event for level, event, _ in proxy.world.log.events if level != "debug"]
     assert warned == ["media relay is down"]
 
 
 def test_without_music_parked_caller_is_on_hold(tmp_path):
-    stage, _ = parking_proxy(tmp_path, "")
-    caller = stage.phone("carrier", "198.51.100.7:5060")
-    stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
+    proxy, _ = parking_proxy(tmp_path, "")
+    caller = proxy.phone("carrier", "198.51.100.7:5060")
+    proxy.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
     assert b"a=inactive" in caller.final_response("").body
-    assert stage.relay.pop_commands() == []
+    assert proxy.relay.pop_commands() == []
 
 
 @pytest.mark.parametrize(
@@ -141,18 +141,23 @@ def test_without_music_parked_caller_is_on_hold(tmp_path):
 def test_transferee_hears_music_from_transferor_bye_until_target_answers(
     tmp_path, music, is_late, tag
 ):
-    call = Call(stage := MediaProxy(tmp_path, transferring))
-    stage.world.worker.features[MediaAnchor].music_file = music
-    carol, by = stage.phone("carol", 3), call.alice if tag == "bob" else call.bob
+    call = Call(proxy := MediaProxy(tmp_path, transferring))
+    proxy.world.worker.features[MediaAnchor].music_file = music
+    carol, transferor = proxy.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
-    stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
-    steps = [lambda: call.request(by, "BYE"), lambda: call.reply(carol, 200, "INVITE", sdp(6000))]
+    proxy.send(
+        transferor, transferor.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>")
+    )
+    steps = [
+        lambda: call.request(transferor, "BYE"),
+        lambda: call.reply(carol, 200, "INVITE", sdp(6000)),
+    ]
     for step in reversed(steps) if is_late else steps:
-        stage.wait(0)
+        proxy.wait(0)
         step()
-    stage.wait(0)
-    told = [each for each in call.relay.pop_commands() if " media " in each]
-    assert told == ([f"play media {tag}", f"stop media {tag}"] if tag else [])
+    proxy.wait(0)
+    commands = [each for each in call.relay.pop_commands() if " media " in each]
+    assert commands == ([f"play media {tag}", f"stop media {tag}"] if tag else [])
 
 
 @pytest.mark.parametrize(("leaves", "is_held"), [(1, 0), (0, 0), (1, 1)])
@@ -166,38 +171,38 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
         if call is not None:
             await anchored(call)
 
-    call = Call(stage := MediaProxy(tmp_path, policy))
-    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
-    stage.phone("carol", 3)
-    server, bob = stage.phone("moh", 9), call.bob
+    call = Call(proxy := MediaProxy(tmp_path, policy))
+    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
+    proxy.phone("carol", 3)
+    server, bob = proxy.phone("moh", 9), call.bob
     call.set_up()
-    stage.send(bob, bob.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
+    proxy.send(bob, bob.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
     if leaves:
         call.request(bob, "BYE")
-    stage.wait(0)
+    proxy.wait(0)
     if is_held:
         call.reply(call.alice, 200, "INVITE", sdp(4000))
-        stage.wait(0)
+        proxy.wait(0)
     call.reply(server, 486, "INVITE")
     if is_held:
-        stage.wait(0)
+        proxy.wait(0)
     else:
-        stage.restart()
-    stage.world.worker.features[MediaAnchor].music_file = "/music.wav"
+        proxy.restart()
+    proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
     call.sweep(3)
-    stage.wait(0)
-    told = [each for each in call.relay.pop_commands() if " media " in each]
-    assert told == ["play media alice2"] * (leaves and not is_held)
+    proxy.wait(0)
+    commands = [each for each in call.relay.pop_commands() if " media " in each]
+    assert commands == ["play media alice2"] * (leaves and not is_held)
 
 
 def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     """For a parked call the server sends the OPTIONS to itself."""
-    stage, _ = parking_proxy(tmp_path, "/music.wav")
-    caller, bridge_manager = stage.phone("carrier", "198.51.100.7:5060"), stage.world.bridge_manager
-    stage.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
-    stage.send(caller, caller.ack(caller.final_response("")))
-    stage.relay.pop_commands()
-    ((key, _),) = stage.world.dialog_table.scan(0, 10**6)[0]
+    proxy, _ = parking_proxy(tmp_path, "/music.wav")
+    caller, bridge_manager = proxy.phone("carrier", "198.51.100.7:5060"), proxy.world.bridge_manager
+    proxy.send(caller, caller.request("INVITE", "sip:799@example.com", headers=SDP, body=sdp(4)))
+    proxy.send(caller, caller.ack(caller.final_response("")))
+    proxy.relay.pop_commands()
+    ((key, _),) = proxy.world.dialog_table.scan(0, 10**6)[0]
     bridge_manager.in_dialog_sender.probe_dialog(key)
-    assert (stage.wait(1), stage.relay.pop_commands()) == ([], [])
+    assert (proxy.wait(1), proxy.relay.pop_commands()) == ([], [])
     assert bridge_manager.load_dialog(key).profiles() == [(b"parked", b"799@example.com")]

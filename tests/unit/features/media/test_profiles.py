@@ -24,13 +24,13 @@ PLAIN, BROWSER = b"m=audio 4000 RTP/AVP 0", b"m=audio 4000 UDP/TLS/RTP/SAVPF 111
     ],
 )
 def test_each_receiver_gets_a_transport_profile_it_supports(profile, transport, text, protocol):
-    asked = media_profile_options(profile, transport, text)
-    assert asked.get("transport-protocol") == protocol
-    assert asked["ICE"] == ("force" if protocol == "UDP/TLS/RTP/SAVPF" else "remove")
+    options = media_profile_options(profile, transport, text)
+    assert options.get("transport-protocol") == protocol
+    assert options["ICE"] == ("force" if protocol == "UDP/TLS/RTP/SAVPF" else "remove")
 
 
 @pytest.mark.parametrize(
-    ("codecs", "said", "added"),
+    ("codecs", "offer", "added"),
     [
         ("PCMA", b"m=audio 4 RTP/AVP 111\r\na=rtpmap:111 opus/48000/2", ["OPUS"]),
         ("PCMA", b"m=audio 4 RTP/AVP 101 9\r\na=rtpmap:101 telephone-event/8000", ["G722"]),
@@ -39,5 +39,5 @@ def test_each_receiver_gets_a_transport_profile_it_supports(profile, transport, 
         ("PCMA", b"", None),
     ],
 )
-def test_caller_is_offered_a_codec_it_supports(codecs, said, added):
-    assert caller_codec_options(codecs, said) == ({"codec": {"transcode": added}} if added else {})
+def test_caller_is_offered_a_codec_it_supports(codecs, offer, added):
+    assert caller_codec_options(codecs, offer) == ({"codec": {"transcode": added}} if added else {})

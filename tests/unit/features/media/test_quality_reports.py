@@ -81,8 +81,8 @@ def test_each_party_reports_quality_of_the_other(call):
     assert len(answer.named(b"SIP-ETag")) == 1
     assert call.media == {"callee": METRICS}
     assert call.report(call.bob, DENSE.replace("2.5", "0.0")) == 200
-    heard = {"lost_percent": 0.0, "jitter_ms": 7.0}
-    assert call.media == {"callee": METRICS, "caller": heard}
+    metrics = {"lost_percent": 0.0, "jitter_ms": 7.0}
+    assert call.media == {"callee": METRICS, "caller": metrics}
 
 
 def test_report_does_not_change_cdr_already_written(call):
@@ -147,8 +147,8 @@ def test_empty_report_still_gets_200(call, text):
 
 
 def test_subscribe_to_reports_and_publish_of_other_events_get_489(call):
-    for words in ("SUBSCRIBE vq-rtcpxr", "PUBLISH presence", "PUBLISH dialog"):
-        method, event = words.split()
+    for case in ("SUBSCRIBE vq-rtcpxr", "PUBLISH presence", "PUBLISH dialog"):
+        method, event = case.split()
         sent = call.alice.request(method, call.alice.aor, headers=f"Event: {event}")
         call.send(call.alice, sent)
         assert call.alice.received[-1].status == 489
@@ -163,25 +163,25 @@ def test_report_may_use_topology_hidden_call_id(call):
 
 
 def test_report_may_use_topology_hidden_tag(call):
-    hidden = TopologyHidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
+    hiding = TopologyHidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
-    shown = external_tag(call.world.worker.signer, hidden, TO_CALLER, own)
-    assert shown != own
-    assert call.report(call.bob, SPACED.replace("{of}", shown.decode())) == 200
+    hidden_tag = external_tag(call.world.worker.signer, hiding, TO_CALLER, own)
+    assert hidden_tag != own
+    assert call.report(call.bob, SPACED.replace("{of}", hidden_tag.decode())) == 200
     assert call.media == {"caller": METRICS}
 
 
 def test_phone_reports_are_merged_with_relay_statistics():
-    known = merge_quality_stats(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
-    found = decode_quality_stats(
-        merge_quality_stats(known, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}})
+    stored = merge_quality_stats(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
+    merged = decode_quality_stats(
+        merge_quality_stats(stored, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}})
     )
-    assert found == {
+    assert merged == {
         "caller": {"packets": 9, "mos": 3.9},
         "callee": {"mos": 4.1},
         "silent": ["callee"],
     }
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
-    assert add_earlier_packet_counts(known, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
+    assert add_earlier_packet_counts(stored, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
     assert merge_quality_stats(b"a peer may say anything", {}) == b""
     assert add_earlier_packet_counts(b"a peer may say anything", more) == more

@@ -19,10 +19,10 @@ T38_SDP = sdp(5002).replace("m=audio 5002 RTP/AVP 0", "m=image 5002 udptl t38")
 @pytest.fixture
 def pair(tmp_path) -> tuple[Call, FakeRelay, FakeRelay]:
     """Return an established call, its media relay and a spare relay."""
-    stage = MediaProxy(tmp_path, relay_count=2)
-    call = Call(stage)
+    proxy = MediaProxy(tmp_path, relay_count=2)
+    call = Call(proxy)
     call.send_invite()
-    first, second = stage.relays if stage.relays[0].command_log else stage.relays[::-1]
+    first, second = proxy.relays if proxy.relays[0].command_log else proxy.relays[::-1]
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.ack()
     first.pop_commands()
@@ -41,8 +41,8 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
     assert not first.calls
-    said = [event for _, event, _ in call.proxy.world.log.events if event.startswith("media")]
-    assert said == ["media relay is down", "media relay is up again"]
+    events = [event for _, event, _ in call.proxy.world.log.events if event.startswith("media")]
+    assert events == ["media relay is down", "media relay is up again"]
     assert call.proxy.world.count("sipherd:media_silences") > 0
     call.request(call.alice, "BYE")
     call.reply(call.bob, 200, "BYE")
@@ -147,8 +147,8 @@ def test_relay_that_misses_an_answer_keeps_the_call(pair):
 def test_packet_counts_of_two_relays_are_summed(pair):
     call, first, second = pair
     streams = [{"flags": ["RTP"], "stats": {"packets": 9}}]
-    heard = {"tags": {"alice2": {"medias": [{"streams": streams}]}}}
-    first.delete_result = second.delete_result = heard
+    statistics = {"tags": {"alice2": {"medias": [{"streams": streams}]}}}
+    first.delete_result = second.delete_result = statistics
     first.failure = b"Ran out of ports"
     call.request(call.alice, "INVITE", sdp(4002))
     first.failure = b""
@@ -158,7 +158,7 @@ def test_packet_counts_of_two_relays_are_summed(pair):
     call.request(call.alice, "INVITE", sdp(4004))
     second.failure = b""
     call.reply(call.bob, 200, "INVITE", sdp(5002))
-    first.delete_result = {"tags": {"alice2": {}, "bob": heard["tags"]["alice2"]}}
+    first.delete_result = {"tags": {"alice2": {}, "bob": statistics["tags"]["alice2"]}}
     assert call.hang_up_and_get_cdr()["media"] == {
         "caller": {"packets": 18},
         "callee": {"packets": 9},
@@ -188,9 +188,13 @@ def test_callee_is_offered_codecs_named_by_policy(tmp_path):
     call.relay.forced_result = None
     call.reply(call.bob, 200, "INVITE", sdp(5000))
     call.request(call.bob, "INVITE", sdp(5000))
-    wishes = [command.get(b"codec") for command in call.relay.commands]
-    alone = {b"mask": [b"all"], b"except": [b"telephone-event"], b"transcode": [b"PCMU", b"PCMA"]}
-    assert wishes == [alone, None, alone, None, None, {b"transcode": [b"OPUS"]}]
+    codec_options = [command.get(b"codec") for command in call.relay.commands]
+    only_codec = {
+        b"mask": [b"all"],
+        b"except": [b"telephone-event"],
+        b"transcode": [b"PCMU", b"PCMA"],
+    }
+    assert codec_options == [only_codec, None, only_codec, None, None, {b"transcode": [b"OPUS"]}]
     (tmp_path / "late").mkdir()
     late = Call(MediaProxy(tmp_path / "late", policy), "")  # the callee makes the offer
     late.send_invite()
@@ -270,9 +274,9 @@ def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
     call = Call(MediaProxy(tmp_path, policy))
     call.send_invite()
     call.reply(call.bob, 486, "INVITE")
-    asked = {each.branch for each in call.bob.received if each.method == "INVITE"}
-    assert {each[b"via-branch"] for each in call.relay.commands} == asked
-    assert len(asked) == 2
+    branches = {each.branch for each in call.bob.received if each.method == "INVITE"}
+    assert {each[b"via-branch"] for each in call.relay.commands} == branches
+    assert len(branches) == 2
 
 
 def test_each_resolved_address_gets_its_own_offer(tmp_path):
@@ -344,7 +348,7 @@ def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("phone", "status", "method", "told"),
+    ("phone", "status", "method", "commands"),
     [
         ("bob", 180, "INVITE", []),
         ("bob", 300, "INVITE", []),
@@ -353,7 +357,7 @@ def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
         ("dave", 200, "INVITE", []),  # this phone has sent no SDP
     ],
 )
-def test_200_without_sdp_selects_early_media_of_its_fork(tmp_path, phone, status, method, told):
+def test_200_without_sdp_selects_early_media_of_its_fork(tmp_path, phone, status, method, commands):
     """Two forks have sent early media, and a third has not."""
     call = Call(MediaProxy(tmp_path))
     phones = {"bob": call.bob}
@@ -365,7 +369,7 @@ def test_200_without_sdp_selects_early_media_of_its_fork(tmp_path, phone, status
     call.reply(phones["carol"], 183, "INVITE", sdp(6000))
     call.relay.pop_commands()
     call.reply(phones[phone], status, method)
-    assert call.relay.pop_commands() == told
+    assert call.relay.pop_commands() == commands
     call.proxy.send(phones[phone], phones[phone].last_sent(str(status)))
     assert call.relay.pop_commands() == [], "he has said so before"
 
@@ -408,11 +412,11 @@ def test_rejection_does_not_roll_back_offer_of_other_party(pair):
 
 def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     call, first, _ = pair
-    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
+    relay_client = call.proxy.world.worker.features[MediaAnchor].relay_client
     first.is_unresponsive = True
     call.request(call.alice, "INVITE", sdp(4002))
     call.proxy.wait(1)
-    assert first.name not in [name for name, _ in engines.deferred_session_deletes], (
+    assert first.name not in [name for name, _ in relay_client.deferred_session_deletes], (
         "it has the call until an answer"
     )
 

@@ -26,9 +26,9 @@ from tests.support.features.media_call import Call
 @pytest.fixture
 def call(tmp_path) -> Call:
     """Return an established call."""
-    made = Call(MediaProxy(tmp_path))
-    made.set_up()
-    return made
+    established = Call(MediaProxy(tmp_path))
+    established.set_up()
+    return established
 
 
 def hang_up(call: Call) -> None:
@@ -38,29 +38,34 @@ def hang_up(call: Call) -> None:
 
 def test_marking_relay_down_again_keeps_its_retry_time(call):
     """Otherwise no trial call would ever test whether the relay is back up."""
-    engines, table = call.proxy.world.worker.features[MediaAnchor].relay_client, call.proxy.table
-    member = engines.relays_by_name[call.relay.name]
-    engines.set_relay_health(member.name, True)
+    relay_client, table = (
+        call.proxy.world.worker.features[MediaAnchor].relay_client,
+        call.proxy.table,
+    )
+    member = relay_client.relays_by_name[call.relay.name]
+    relay_client.set_relay_health(member.name, True)
     retry = table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD)
     assert retry > call.proxy.world.worker.wall_ms
     call.proxy.wait(5)
-    engines.set_relay_health(member.name, True)
+    relay_client.set_relay_health(member.name, True)
     assert table.read_u64(member.row, NEXT_TRIAL_CALL_AT_FIELD) == retry
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
-    engines, call.relay.is_unresponsive = (
+    relay_client, call.relay.is_unresponsive = (
         call.proxy.world.worker.features[MediaAnchor].relay_client,
         True,
     )
     call.request(call.alice, "UPDATE", sdp(4002)), call.proxy.wait(0.65)
-    assert (call.relay.pop_commands(), engines.is_relay_down(call.relay.name)) == (
+    assert (call.relay.pop_commands(), relay_client.is_relay_down(call.relay.name)) == (
         ["?"] * 3,
         False,
     )
     call.proxy.wait(0.1)
-    assert engines.is_relay_down(call.relay.name)
-    assert call.proxy.table.down_reason(engines.relays_by_name[call.relay.name].row) == b"silent"
+    assert relay_client.is_relay_down(call.relay.name)
+    assert (
+        call.proxy.table.down_reason(relay_client.relays_by_name[call.relay.name].row) == b"silent"
+    )
 
 
 def test_deletes_wait_for_earlier_responses_but_offers_do_not(call):
@@ -91,13 +96,13 @@ def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
-    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
-    engines.deferred_session_deletes.extend(
+    relay_client = call.proxy.world.worker.features[MediaAnchor].relay_client
+    relay_client.deferred_session_deletes.extend(
         (call.relay.name, b"%d" % n) for n in range(MAX_SESSION_DELETES_PER_TICK + 1)
     )
-    engines.tick()
+    relay_client.tick()
     assert call.relay.pop_commands() == ["delete"] * MAX_SESSION_DELETES_PER_TICK
-    assert engines.deferred_session_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
+    assert relay_client.deferred_session_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
         "an engine may never come back"
     )
 
@@ -110,38 +115,41 @@ def test_removed_relay_still_gets_delete_for_its_calls(call):
 
 
 def test_disabled_relay_gets_no_new_calls(tmp_path):
-    stage = MediaProxy(tmp_path, relay_count=2)
-    engines, (aside, other) = stage.world.worker.features[MediaAnchor].relay_client, stage.relays
-    members = list(engines.relays_by_name.values())
-    engines.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
-    call = Call(stage)
+    proxy = MediaProxy(tmp_path, relay_count=2)
+    relay_client, (aside, other) = (
+        proxy.world.worker.features[MediaAnchor].relay_client,
+        proxy.relays,
+    )
+    members = list(relay_client.relays_by_name.values())
+    relay_client.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
+    call = Call(proxy)
     for _ in range(6):
         call.send_invite()
         call.reply(call.bob, 486, "INVITE")
     assert (len(aside.pop_commands()), len(other.pop_commands())) == (0, 6)
-    assert aside.name in engines.relays_by_name, "calls that it has go on"
+    assert aside.name in relay_client.relays_by_name, "calls that it has go on"
 
 
 def test_relays_share_calls_by_weight(tmp_path):
-    stage = MediaProxy(tmp_path, relay_count=2)
-    engines = stage.world.worker.features[MediaAnchor].relay_client
-    weights = zip(engines.relays_by_name.items(), (1, 9), strict=True)
-    engines.set_relays(
+    proxy = MediaProxy(tmp_path, relay_count=2)
+    relay_client = proxy.world.worker.features[MediaAnchor].relay_client
+    weights = zip(relay_client.relays_by_name.items(), (1, 9), strict=True)
+    relay_client.set_relays(
         {0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]}
     )
-    chosen = [engines.select_relays(b"call %d" % n).next_gateway(0).name for n in range(200)]
-    assert 5 < chosen.count(stage.relay.name) < 40
+    chosen = [relay_client.select_relays(b"call %d" % n).next_gateway(0).name for n in range(200)]
+    assert 5 < chosen.count(proxy.relay.name) < 40
 
 
 def test_call_fails_immediately_if_all_relays_are_disabled(call):
-    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
-    engines.set_relays({0: [*engines.relays_by_name.values()]}, {(0, call.relay.name)})
+    relay_client = call.proxy.world.worker.features[MediaAnchor].relay_client
+    relay_client.set_relays({0: [*relay_client.relays_by_name.values()]}, {(0, call.relay.name)})
     call.send_invite()
     assert (call.alice.received[-1].status, call.relay.pop_commands()) == (500, [])
     assert call.proxy.world.count("sipherd:media_failures") == 1
-    engines.set_relays({1: [*engines.relays_by_name.values()]})
-    assert [*engines.sets] == [1]
-    assert engines.select_relays(b"call", 0).next_gateway(0) is None, (
+    relay_client.set_relays({1: [*relay_client.relays_by_name.values()]})
+    assert [*relay_client.sets] == [1]
+    assert relay_client.select_relays(b"call", 0).next_gateway(0) is None, (
         "a reload has taken that set away"
     )
 
@@ -181,34 +189,34 @@ def test_slow_relay_gets_only_one_delete(call):
 
 
 def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
-    engines = call.proxy.world.worker.features[MediaAnchor].relay_client
+    relay_client = call.proxy.world.worker.features[MediaAnchor].relay_client
     call.relay.is_unresponsive = True
     hang_up(call)
     call.sweep()
     call.proxy.wait(1)
-    assert engines.is_relay_down(call.relay.name)
+    assert relay_client.is_relay_down(call.relay.name)
     call.relay.pop_commands()
     call.sweep()
     assert call.relay.pop_commands() == [], "nobody asks it but for whether it is there"
     call.relay.is_unresponsive = False
-    engines.tick()
+    relay_client.tick()
     call.sweep()
     assert call.relay.pop_commands() == ["ping", "delete alice2"]
 
 
 def test_relay_that_responds_too_late_gets_delete(tmp_path):
-    stage = MediaProxy(tmp_path, relay_count=2)
-    for each in stage.relays:
+    proxy = MediaProxy(tmp_path, relay_count=2)
+    for each in proxy.relays:
         each.defers_responses = True
-    Call(stage).send_invite()
-    slow, other = sorted(stage.relays, key=lambda each: -len(each.pending_commands))
+    Call(proxy).send_invite()
+    slow, other = sorted(proxy.relays, key=lambda each: -len(each.pending_commands))
     other.defers_responses = False
-    stage.wait(1)
+    proxy.wait(1)
     slow.defers_responses = False
     slow.respond()
     assert (len(slow.calls), len(other.calls)) == (1, 1)
     for _ in range(2):
-        stage.world.worker.features[MediaAnchor].relay_client.tick()
+        proxy.world.worker.features[MediaAnchor].relay_client.tick()
     assert (len(slow.calls), len(other.calls)) == (0, 1)
 
 
@@ -216,15 +224,15 @@ def test_relay_that_responds_too_late_gets_delete(tmp_path):
 def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
     """Both offers go to the first relay chosen, which has run out of ports."""
     call = Call(
-        stage := MediaProxy(tmp_path, anchoring(networks=("inside", "outside")), relay_count=2)
+        proxy := MediaProxy(tmp_path, anchoring(networks=("inside", "outside")), relay_count=2)
     )
     carol = call.add_fork_target("carol", 3)
-    full, other = stage.relays[number], stage.relays[1 - number]
+    full, other = proxy.relays[number], proxy.relays[1 - number]
     full.failure = b"Ran out of ports"
     full.defers_responses = True
     call.send_invite()
     full.respond()
-    stage.deliver(stage.world.collect())
+    proxy.deliver(proxy.world.collect())
     assert [len(each.calls) for each in (full, other)] == [0, 1]
     assert other.pop_commands() == ["offer alice2 4000"] * 2
     for phone in (call.bob, carol):
@@ -232,7 +240,7 @@ def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
 
 
 @pytest.mark.parametrize(
-    ("method", "within", "engines", "found"),
+    ("method", "in_dialog", "relay_count", "expected"),
     [
         ("INVITE", False, 0, True),
         ("INVITE", False, 7, False),  # there is no such set
@@ -240,15 +248,15 @@ def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
         ("INVITE", True, 0, False),
     ],
 )
-def test_which_requests_can_anchor_media(tmp_path, method, within, engines, found):
-    said = []
+def test_which_requests_can_anchor_media(tmp_path, method, in_dialog, relay_count, expected):
+    results = []
 
     async def policy(request) -> None:
         if request.method == "REGISTER":
             request.save()
             return
-        if request.in_dialog == within:
-            said.append(anchor_request_media(request, relay_set=engines))
+        if request.in_dialog == in_dialog:
+            results.append(anchor_request_media(request, relay_set=relay_count))
         if request.in_dialog:
             request.relay()
         else:
@@ -256,10 +264,10 @@ def test_which_requests_can_anchor_media(tmp_path, method, within, engines, foun
 
     call = Call(MediaProxy(tmp_path, policy))
     call.request(call.alice, method, sdp(4000), uri=call.bob.aor, is_initial=True)
-    if within:
+    if in_dialog:
         call.reply(call.bob, 200, "INVITE")
         call.request(call.bob, "INVITE", sdp(5000))
-    assert said == [found]
+    assert results == [expected]
 
 
 def test_anchor_media_after_first_relay_call_raises(tmp_path):
@@ -278,7 +286,7 @@ def test_anchor_media_after_first_relay_call_raises(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("wishes", "offers"),
+    ("options", "offers"),
     [
         ({}, 1),
         ({"caller": "rtp", "callee": "rtp"}, 1),
@@ -288,15 +296,15 @@ def test_anchor_media_after_first_relay_call_raises(tmp_path):
         ({"networks": ("inside", "outside")}, 2),
     ],
 )
-def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
-    call = Call(MediaProxy(tmp_path, anchoring(**wishes)))
+def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, options, offers):
+    call = Call(MediaProxy(tmp_path, anchoring(**options)))
     call.add_fork_target("carol", 3)
     call.send_invite()
     assert call.relay.pop_commands() == ["offer alice2 4000"] * offers
 
 
 @pytest.mark.parametrize(
-    ("said", "is_sound"),
+    ("result", "is_sound"),
     [
         ({"sdp": "v=0", "recordings": ["/rec/1"]}, True),
         ({"recordings": ["/rec/1", 1]}, False),
@@ -304,13 +312,13 @@ def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
         ({"sdp": 1}, False),
     ],
 )
-def test_relay_result_is_validated(said, is_sound):
-    assert (parse_ng_response(bencode_dumps(said)) != UNPARSABLE_NG_RESPONSE_ERROR) == is_sound
-    assert parse_ng_response(bencode_dumps(said)[:-1]) == UNPARSABLE_NG_RESPONSE_ERROR
+def test_relay_result_is_validated(result, is_sound):
+    assert (parse_ng_response(bencode_dumps(result)) != UNPARSABLE_NG_RESPONSE_ERROR) == is_sound
+    assert parse_ng_response(bencode_dumps(result)[:-1]) == UNPARSABLE_NG_RESPONSE_ERROR
 
 
 @pytest.mark.parametrize(
-    ("stats", "average", "found"),
+    ("stats", "average", "expected"),
     [
         ({}, {}, None),
         ({b"packets": []}, {}, None),
@@ -319,11 +327,11 @@ def test_relay_result_is_validated(said, is_sound):
         ({b"packets": 9}, {b"packet loss": [], b"jitter": b"nan"}, {"packets": 9}),
     ],
 )
-def test_malformed_quality_metrics_are_omitted(stats, average, found):
+def test_malformed_quality_metrics_are_omitted(stats, average, expected):
     streams = [{b"flags": [b"RTP"], b"SSRC": 4711, b"stats": stats}]
-    said = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
-    said[b"SSRC"] = {b"4711": {b"average MOS": average}}
-    assert parse_media_relay_quality_stats(said, b"alice").get("caller") == found
+    result = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
+    result[b"SSRC"] = {b"4711": {b"average MOS": average}}
+    assert parse_media_relay_quality_stats(result, b"alice").get("caller") == expected
 
 
 @pytest.mark.parametrize("callees", [(b"bob", b"carol"), (b"carol", b"bob")])
@@ -333,18 +341,18 @@ def test_fork_with_most_packets_is_reported_as_callee(callees):
     for tag in (b"alice", *callees):
         stream = {b"flags": [b"RTP"], b"stats": {b"packets": packets[tag]}}
         tags[tag] = {b"medias": [{b"streams": [stream]}] * 2}  # audio and video
-    found = {"caller": {"packets": 18}, "callee": {"packets": 100}}
-    assert parse_media_relay_quality_stats({b"tags": tags}, b"alice") == found
+    expected = {"caller": {"packets": 18}, "callee": {"packets": 100}}
+    assert parse_media_relay_quality_stats({b"tags": tags}, b"alice") == expected
 
 
 def test_spiralled_call_is_anchored_only_once(tmp_path):
-    said = []
+    results = []
 
     async def policy(request) -> None:
         if request.method == "REGISTER":
             request.save()
         else:
-            said.append(anchor_request_media(request))
+            results.append(anchor_request_media(request))
             request.relay(request.lookup())
 
     call = Call(MediaProxy(tmp_path, policy))
@@ -352,4 +360,4 @@ def test_spiralled_call_is_anchored_only_once(tmp_path):
     _, _, rest = call.bob.last("INVITE").data.partition(b"\r\n")
     via = b"Via: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\n"
     call.proxy.send(call.bob, b"INVITE sip:alice@example.com SIP/2.0\r\n" + via + rest)
-    assert (said, call.relay.pop_commands()) == ([True, False], ["offer alice2 4000"])
+    assert (results, call.relay.pop_commands()) == ([True, False], ["offer alice2 4000"])

@@ -39,10 +39,10 @@ def state_of(session: MediaSession) -> dict[str, object]:
     }
 
 
-def build_message(method: str, by: str, to: str, status: int = 0) -> Message:
-    """Build a request from tag `by` to tag `to`, or a response if `status` is given."""
+def build_message(method: str, from_tag: str, to: str, status: int = 0) -> Message:
+    """Build a request from tag `from_tag` to tag `to`, or a response if `status` is given."""
     first = f"SIP/2.0 {status} Answer" if status else f"{method} sip:x@192.0.2.2 SIP/2.0"
-    tags = [f";tag={tag}" if tag else "" for tag in ((to, by) if status else (by, to))]
+    tags = [f";tag={tag}" if tag else "" for tag in ((to, from_tag) if status else (from_tag, to))]
     lines = [first, "Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1", "Call-ID: 1", f"CSeq: 1 {method}"]
     lines += [f"From: <sip:a@b>{tags[0]}", f"To: <sip:c@d>{tags[1]}", "", ""]
     return parse("\r\n".join(lines).encode())
@@ -91,9 +91,9 @@ def test_offer_after_completed_negotiation_is_not_glare():
 def test_early_forks_are_dropped_when_one_answers():
     session = MediaSession()
     session.record_sdp(build_message("INVITE", "alice", ""), b"offer", b"")
-    for name, status, known in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
+    for name, status, fork_count in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
         session.record_sdp(build_message("INVITE", name, "alice", status), b"yes", b"")
-        assert len(session.sdp_by_tag) == known
+        assert len(session.sdp_by_tag) == fork_count
     assert session.has_sdp_of_both_parties(b"alice", b"carol")
 
 
@@ -234,8 +234,8 @@ def test_compressed_session_does_not_refer_to_the_previous_one():
 
 
 def test_unreadable_media_session_data_is_ignored():
-    odd = encode_pairs([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
-    for data in (b"not packed", zlib.compress(odd[:-1])):
+    unreadable = encode_pairs([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
+    for data in (b"not packed", zlib.compress(unreadable[:-1])):
         assert state_of(decode_media_session(data)) == state_of(MediaSession())
-    media_session = decode_media_session(zlib.compress(odd))
+    media_session = decode_media_session(zlib.compress(unreadable))
     assert (media_session.relay_name, media_session.relay_set) == ("first", 0)

@@ -116,17 +116,17 @@ class TcpPhone:
         self.prepare()
 
     def connect(self, number: int) -> None:
-        place = address("203.0.113.9:40001")
+        source = address("203.0.113.9:40001")
         self.flow = self.flows.add_connection(
-            number, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr
+            number, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr
         )
-        self.address = address_with_transport(place, TCP, self.flow)
+        self.address = address_with_transport(source, TCP, self.flow)
 
     def prepare(self) -> None:
         worker = self.kit.world.worker
-        here = address("192.0.2.100:5060")
+        listener = address("192.0.2.100:5060")
         worker.identity = ServerIdentity(
-            [here], (b"example.com",), (address_with_transport(here, TCP),)
+            [listener], (b"example.com",), (address_with_transport(listener, TCP),)
         )
         worker.flow_tables = FlowTables([self.flows])
 
@@ -182,21 +182,23 @@ def test_replacement_worker_responds_over_same_connection(kit: PolicyKit) -> Non
     assert (answer.message.status, answer.to.flow) == (200, phone.flow)
 
 
-@pytest.mark.parametrize("known", [0, 1])
-def test_phone_is_called_from_listener_it_registered_with(tmp_path: Path, known: int) -> None:
+@pytest.mark.parametrize("listener", [0, 1])
+def test_phone_is_called_from_listener_it_registered_with(tmp_path: Path, listener: int) -> None:
     """The REGISTER arrived on one listener and left by another, so the Path names both."""
     script = tmp_path / "routing.py"
     script.write_text(POLICY)
     listeners = ["192.0.2.100:5060", "192.0.2.100:5070"]
-    inside, outside = listeners[1 - known], listeners[known]
+    inside, outside = listeners[1 - listener], listeners[listener]
     member = {"uri": f"sip:{REGISTRAR}", "listener": inside}
     gateways = {"pbx": {"keep_uri": True, "members": {"pbx": member}}}
     kit = PolicyKit(script, gateways=gateways, listeners=listeners)
-    path = str(register(kit, listener=known).header("Path"))
+    path = str(register(kit, listener=listener).header("Path"))
     first, second = path.split(", ")
     assert first.startswith(f"<sip:{inside};lr;")
     assert second == f"<sip:{outside};lr>"
     headers = {"Route": path}
     uri = "sip:alice@10.0.0.7:5060"
-    *_, invite = kit.request("INVITE", uri, source=REGISTRAR, headers=headers, listener=1 - known)
-    assert (str(invite), invite.listener) == (f"203.0.113.9:40001 INVITE {uri}", known)
+    *_, invite = kit.request(
+        "INVITE", uri, source=REGISTRAR, headers=headers, listener=1 - listener
+    )
+    assert (str(invite), invite.listener) == (f"203.0.113.9:40001 INVITE {uri}", listener)

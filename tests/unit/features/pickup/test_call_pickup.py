@@ -41,8 +41,8 @@ def kit_of(directory: Path, **options: Any) -> PolicyKit:
 def kit(tmp_path: Path) -> PolicyKit:
     domains = ["example.com", "other.example"]
     policy_kit = kit_of(tmp_path, domains=domains, users=PASSWORDS, profiles=[])
-    for user, place in (("alice", ALICE), ("bob", BOB), ("carol", CAROL)):
-        policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    for user, source in (("alice", ALICE), ("bob", BOB), ("carol", CAROL)):
+        policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{source}")
     return policy_kit
 
 
@@ -53,15 +53,15 @@ def ring(kit: PolicyKit, source: str = ALICE, caller: str = "sip:alice@example.c
     return invite
 
 
-def pick_up(kit: PolicyKit, who: str, source: str = CAROL, password: str = "") -> list[str]:
+def pick_up(kit: PolicyKit, caller: str, source: str = CAROL, password: str = "") -> list[str]:
     sent = kit.request(
-        "INVITE", "sip:*8bob@example.com", caller=who, source=source, password=password
+        "INVITE", "sip:*8bob@example.com", caller=caller, source=source, password=password
     )
     return [str(datagram) for datagram in sent]
 
 
 @pytest.mark.parametrize(
-    ("who", "status"),
+    ("caller", "status"),
     [
         ("sip:eve@example.net", "403"),
         ("sip:carol@192.0.2.100:9", "403"),  # a local address, but not a local port
@@ -69,9 +69,9 @@ def pick_up(kit: PolicyKit, who: str, source: str = CAROL, password: str = "") -
         ("sip:carol@example.com", "407"),
     ],
 )
-def test_pickup_requires_authentication(kit, who, status):
+def test_pickup_requires_authentication(kit, caller, status):
     ring(kit)
-    (refused,) = pick_up(kit, who)
+    (refused,) = pick_up(kit, caller)
     assert refused.startswith(f"{CAROL} {status}")
 
 
@@ -145,32 +145,34 @@ def test_call_that_ended_meanwhile_is_not_forked_to_picking_phone(kit, end):
 
 @pytest.mark.parametrize("is_elsewhere", [True, False])
 def test_worker_that_owns_call_rings_picking_phone(kit, is_elsewhere):
-    call_id, told = ring(kit, CARRIER, "sip:+4930@carrier.example").message.call_id, []
+    call_id, notices = ring(kit, CARRIER, "sip:+4930@carrier.example").message.call_id, []
     pick_up(kit, "sip:carol@example.com", password="secret")
     kit.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
-        told.append(data) or is_elsewhere
+        notices.append(data) or is_elsewhere
     )
     assert len(kit.advance(0.1)) == (0 if is_elsewhere else 1)
-    assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in told[0], "the Call-ID selects the owning worker"
+    assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in notices[0], (
+        "the Call-ID selects the owning worker"
+    )
 
 
-@pytest.mark.parametrize(("user", "taken"), [("carol", True), ("dave", False)])
-def test_anonymous_pickup_is_authorized_by_credentials(kit, user, taken):
+@pytest.mark.parametrize(("user", "is_picked_up"), [("carol", True), ("dave", False)])
+def test_anonymous_pickup_is_authorized_by_credentials(kit, user, is_picked_up):
     """Dave belongs to another domain."""
     kit.users.passwords["dave"] = "secret"
     kit.register("sip:carol@example.com", f"sip:carol@{CAROL}", path="<sip:192.0.2.70;lr>")
     ring(kit, CARRIER, "sip:+4930@carrier.example")
-    aor = f"sip:{user}@" + ("example.com" if taken else "other.example")
+    aor = f"sip:{user}@" + ("example.com" if is_picked_up else "other.example")
     lines = {"Privacy": "id", "Contact": f"<sip:carol@{CAROL}>"}
     uri, nobody = "sip:*8bob@example.com", "sip:anonymous@anonymous.invalid"
-    named = lines | {"P-Preferred-Identity": f"<{aor}>"}  # needed to get the challenge
-    message = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=named)[-1].message
+    headers = lines | {"P-Preferred-Identity": f"<{aor}>"}  # needed to get the challenge
+    message = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=headers)[-1].message
     name, _, value = credentials(message, "INVITE", uri, user, "secret").partition(": ")
-    lines = (lines if taken else named) | {name: value}
+    lines = (lines if is_picked_up else headers) | {name: value}
     sent = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=lines)
-    assert sent[-1].message.status == (180 if taken else 403)
-    rung = [f"192.0.2.70:5060 INVITE sip:carol@{CAROL}"] if taken else []
-    assert [str(each) for each in kit.advance(0.1)] == rung
+    assert sent[-1].message.status == (180 if is_picked_up else 403)
+    expected = [f"192.0.2.70:5060 INVITE sip:carol@{CAROL}"] if is_picked_up else []
+    assert [str(each) for each in kit.advance(0.1)] == expected
 
 
 def test_phone_without_replaces_support_gets_480(kit):
@@ -225,8 +227,8 @@ def test_rerouted_call_is_picked_up_from_its_new_callee(kit):
     later = kit.advance(20.1)[-1]
     kit.answer(invite, 487), kit.answer(later, 180)
     assert pick_up(kit, "sip:carol@example.com", password="secret")[-1] == f"{CAROL} 404 Not Found"
-    taker = {"caller": "sip:carol@example.com", "source": CAROL, "password": "secret"}
-    taken = kit.request("INVITE", "sip:*8voicemail@example.com", **taker)[-1].message
+    picker = {"caller": "sip:carol@example.com", "source": CAROL, "password": "secret"}
+    taken = kit.request("INVITE", "sip:*8voicemail@example.com", **picker)[-1].message
     assert b";from-tag=callee-5070;" in taken.named(b"Replaces")[0]
 
 

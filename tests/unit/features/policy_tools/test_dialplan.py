@@ -20,8 +20,8 @@ ALNUM = string.ascii_letters + string.digits
 
 
 def dialplan(*rules: dict[str, str]) -> Dialplan:
-    found = Dialplan()
-    found.replace_rules(
+    plan = Dialplan()
+    plan.replace_rules(
         [
             [
                 ({**DEFAULT_COLUMNS, **rule}.get(name) or "").encode()
@@ -30,11 +30,11 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
             for rule in rules
         ]
     )
-    return found
+    return plan
 
 
 @pytest.mark.parametrize(
-    ("rule", "number", "made"),
+    ("rule", "number", "expected"),
     [
         ({"match_exp": "^00", "subst_exp": "^00(.+)", "repl_exp": r"+\1"}, "0049301", "+49301"),
         ({"match_exp": "^00", "subst_exp": "^00(.+)", "repl_exp": r"+\1"}, "49301", None),
@@ -68,30 +68,30 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
         ({"match_exp": "1"}, "1" * (MAX_DIALPLAN_NUMBER_BYTES + 1), None),
     ],
 )
-def test_rule_translates_number(rule, number, made):
+def test_rule_translates_number(rule, number, expected):
     translation = dialplan(rule | {"attrs": "pstn"}).translate(number, 1)
-    assert translation == (None if made is None else (made.encode(), b"pstn"))
+    assert translation == (None if expected is None else (expected.encode(), b"pstn"))
 
 
 def test_lowest_priority_value_wins_then_first_row():
-    def made(*rules: tuple[str, str, str]) -> bytes:
+    def matching_attrs(*rules: tuple[str, str, str]) -> bytes:
         rows = [
             {"match_exp": "^1$" if op == "1" else "1", "match_op": op, "pr": pr, "attrs": name}
             for op, pr, name in rules
         ]
-        found = dialplan(*rows).translate(b"1", 1)
-        assert found is not None
-        return found.attrs
+        result = dialplan(*rows).translate(b"1", 1)
+        assert result is not None
+        return result.attrs
 
-    assert made(("1", "5", "a"), ("0", "2", "b"), ("1", "3", "c")) == b"b"
-    assert made(("1", "5", "a"), ("1", "2", "b")) == b"b"
-    assert made(("0", "10", "a"), ("0", "9", "b")) == b"b"
-    assert made(("1", "0", "a"), ("0", "0", "b")) == b"a"
-    assert made(("0", "0", "a"), ("1", "0", "b"), ("0", "0", "c")) == b"a"
+    assert matching_attrs(("1", "5", "a"), ("0", "2", "b"), ("1", "3", "c")) == b"b"
+    assert matching_attrs(("1", "5", "a"), ("1", "2", "b")) == b"b"
+    assert matching_attrs(("0", "10", "a"), ("0", "9", "b")) == b"b"
+    assert matching_attrs(("1", "0", "a"), ("0", "0", "b")) == b"a"
+    assert matching_attrs(("0", "0", "a"), ("1", "0", "b"), ("0", "0", "c")) == b"a"
 
 
 @pytest.mark.parametrize(
-    ("rule", "told"),
+    ("rule", "error"),
     [
         ({"match_exp": "(1"}, "is not a valid Python regular expression"),
         ({"match_exp": "^0{4930123456789}"}, "is not a valid Python regular expression"),
@@ -103,10 +103,10 @@ def test_lowest_priority_value_wins_then_first_row():
         ({"match_exp": "1", "pr": "high"}, "pr 'high' is not a number"),
     ],
 )
-def test_invalid_rule_is_reported_and_skipped(rule, told):
+def test_invalid_rule_is_reported_and_skipped(rule, error):
     rules = dialplan(rule, {"match_exp": "2"})
     assert rules.bad_rows == 1
-    assert told in rules.bad_row_errors[0]
+    assert error in rules.bad_row_errors[0]
     assert rules.translate("2", 1) == (b"2", b"")
 
 
@@ -145,10 +145,10 @@ def test_old_rules_stay_in_effect_during_incremental_load():
 
 
 def test_number_of_reported_bad_rows_is_limited():
-    found = Dialplan()
-    assert (found.bad_rows, found.bad_row_errors, found.translate("1", 1)) == (0, [], None)
-    found = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_BAD_ROWS + 1))
-    assert (found.bad_rows, len(found.bad_row_errors)) == (
+    plan = Dialplan()
+    assert (plan.bad_rows, plan.bad_row_errors, plan.translate("1", 1)) == (0, [], None)
+    plan = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_BAD_ROWS + 1))
+    assert (plan.bad_rows, len(plan.bad_row_errors)) == (
         MAX_REPORTED_BAD_ROWS + 1,
         MAX_REPORTED_BAD_ROWS,
     )

@@ -28,11 +28,11 @@ def world_of(directory: Path, ask: Callable[[Request], bool]) -> World:
 
 def statuses(world: World, count: int) -> list[int]:
     phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
-    answers = []
+    codes = []
     for _ in range(count):
         (sent,) = world.deliver(phone.request("OPTIONS", "sip:b@example.com"), phone.at)
-        answers.append(sent.message.status)
-    return answers
+        codes.append(sent.message.status)
+    return codes
 
 
 def test_pipe_passes_requests_up_to_its_limit(tmp_path):
@@ -46,8 +46,8 @@ def test_pipe_passes_requests_up_to_its_limit(tmp_path):
 
 def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
     world, passed = world_of(tmp_path, lambda request: request.pipe("trunk", 1, "SECOND")), []
-    for moment in (1_000.1, 1_000.9, 1_001.9):
-        world.now = moment
+    for now in (1_000.1, 1_000.9, 1_001.9):
+        world.now = now
         world.sync_clock()
         passed += statuses(world, 1)
     assert passed == [200, 503, 200]
@@ -79,7 +79,7 @@ def test_pipe_counts_survive_worker_restart(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("ask", "said"),
+    ("ask", "expected"),
     [
         (lambda request: request.pipe("new"), "not declared"),
         (lambda request: request.pipe("new", -1), "limit must be"),
@@ -87,25 +87,25 @@ def test_pipe_counts_survive_worker_restart(tmp_path):
         (lambda request: request.pipe("new", 1, "LEAKY"), "unknown algorithm LEAKY"),
     ],
 )
-def test_invalid_pipe_call_yields_500(ask, said, tmp_path):
-    told: list[str] = []
+def test_invalid_pipe_call_yields_500(ask, expected, tmp_path):
+    errors: list[str] = []
 
-    def asked(request: Request) -> bool:
+    def checked_call(request: Request) -> bool:
         try:
             return ask(request)
         except ValueError as error:
-            told.append(str(error))
+            errors.append(str(error))
             raise
 
-    world = world_of(tmp_path, asked)
+    world = world_of(tmp_path, checked_call)
     assert statuses(world, 1) == [500]
-    assert said in told[0]
+    assert expected in errors[0]
     assert world.counters.get(ids.POLICY_ERRORS) == 1
     assert world.pipes.pipe_count == 0
 
 
 def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
-    names = (f"caller:{odd}\x00" + "x" * 5_000 for odd in "\udcff\udcfe\udcff")
+    names = (f"caller:{name}\x00" + "x" * 5_000 for name in "\udcff\udcfe\udcff")
     world = world_of(tmp_path, lambda request: request.pipe(next(names), 1, "SBT"))
     assert statuses(world, 3) == [200, 200, 503]
 

@@ -121,12 +121,12 @@ def test_expired_message_sends_no_cancel_push(phones):
     phones.sleep()
     phones.kit.request("MESSAGE", "sip:bob@example.com")
     phones.kit.advance(21)
-    told = {push["prid"]: push["event"] for push in phones.pushes}
-    assert told == {"00fc13ad": "message", "AAAA": "message"}
+    event_by_token = {push["prid"]: push["event"] for push in phones.pushes}
+    assert event_by_token == {"00fc13ad": "message", "AAAA": "message"}
 
 
 @pytest.mark.parametrize(
-    ("caller", "shown"),
+    ("caller", "caller_id"),
     [
         ('"Alice" <sip:101@example.com>;tag=1', ("sip:101@example.com", "Alice")),
         ('"Alice" <sip:101@example.com>;tag=1\r\nPrivacy: id', ("", "")),
@@ -136,7 +136,7 @@ def test_expired_message_sends_no_cancel_push(phones):
         ('"Somebody" <sip:Anonymous@example.com>;tag=1', ("", "")),
     ],
 )
-def test_push_includes_caller_id_unless_withheld(phones, caller, shown):
+def test_push_includes_caller_id_unless_withheld(phones, caller, caller_id):
     phones.sleep()
     lines = [
         "INVITE sip:bob@example.com SIP/2.0",
@@ -151,7 +151,7 @@ def test_push_includes_caller_id_unless_withheld(phones, caller, shown):
     ]
     phones.kit.receive("\r\n".join([*lines, "", ""]).encode())
     (push,) = phones.pushes
-    assert (push["caller"], push["name"]) == shown
+    assert (push["caller"], push["name"]) == caller_id
 
 
 def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
@@ -168,13 +168,13 @@ def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
     assert push_caller_fields(relay) == {"caller": "", "name": ""}
 
 
-@pytest.mark.parametrize(("after", "within"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])
-def test_polling_for_woken_phone_is_faster_at_first(phones, after, within):
+@pytest.mark.parametrize(("after", "max_delay_s"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])
+def test_polling_for_woken_phone_is_faster_at_first(phones, after, max_delay_s):
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
     phones.kit.advance(after)
     phones.register()
-    assert phones.sent_to_mobile(phones.kit.advance(within)).message.method == "INVITE"
+    assert phones.sent_to_mobile(phones.kit.advance(max_delay_s)).message.method == "INVITE"
 
 
 def test_two_disconnected_phones_each_get_push(phones):
@@ -199,15 +199,15 @@ def test_desk_phone_rings_during_push_and_either_may_answer(phones):
 
 
 @pytest.mark.parametrize(
-    ("method", "told"), [("INVITE", ["call", "cancel"]), ("MESSAGE", ["message"])]
+    ("method", "events"), [("INVITE", ["call", "cancel"]), ("MESSAGE", ["message"])]
 )
-def test_desk_phone_answers_before_mobile_registers(phones, method, told):
+def test_desk_phone_answers_before_mobile_registers(phones, method, events):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     desk = phones.kit.request(method, "sip:bob@example.com")[-1]
     assert statuses(phones.kit.answer(desk, 200)) == [200]
     phones.kit.advance(0.3)
-    assert (phones.stored_request_count, [push["event"] for push in phones.pushes]) == (0, told)
+    assert (phones.stored_request_count, [push["event"] for push in phones.pushes]) == (0, events)
     phones.register()
     assert phones.kit.advance(1) == []
 
@@ -411,36 +411,36 @@ def test_push_token_is_dropped_only_after_410(phones, status, heard, refused, wa
     )
 
 
-@pytest.mark.parametrize("comes", [False, True])
-def test_slow_push_service_does_not_block_call(phones, comes):
+@pytest.mark.parametrize("registers", [False, True])
+def test_slow_push_service_does_not_block_call(phones, registers):
     """Its verdict on the token applies later, unless the phone has registered in the meantime."""
     phones.sleep()
-    asked: list[tuple[HttpLookup, Any]] = []
+    lookups: list[tuple[HttpLookup, Any]] = []
 
     class Slow(FakeWebServers):
         def start_lookup(self, *arguments: Any) -> HttpLookup:
-            asked.append((HttpLookup(), arguments))
-            return asked[-1][0]
+            lookups.append((HttpLookup(), arguments))
+            return lookups[-1][0]
 
     phones.kit.world.worker.features[HttpLookupClient] = Slow()
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
-    answer, arguments = asked[0]
+    lookup, arguments = lookups[0]
     assert arguments[2:4] == ("application/json", 10.0)
-    if comes:
+    if registers:
         phones.register()
         phones.kit.advance(0.3)
-    answer.finish(HttpResult(410))
-    assert statuses(phones.kit.world.collect()) == [480][comes:]
+    lookup.finish(HttpResult(410))
+    assert statuses(phones.kit.world.collect()) == [480][registers:]
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
-    assert len(asked) == 1 + comes
+    assert len(lookups) == 1 + registers
 
 
 def test_invite_is_resent_immediately_when_udp_phone_reregisters(phones):
     """Over UDP, the next retransmission would be seconds away."""
     kit, carol = phones.kit, ScriptedPhone("carol", address("192.0.2.5:5060"))
-    ours = [address("192.0.2.100:5060"), address("192.0.2.100:5070")]
-    kit.world.worker.identity = ServerIdentity(ours, (b"example.com",))
+    listeners = [address("192.0.2.100:5060"), address("192.0.2.100:5070")]
+    kit.world.worker.identity = ServerIdentity(listeners, (b"example.com",))
     kit.world.deliver(carol.register(contact=f"<{carol.contact}{TOKEN}>"), carol.at, 1)
     kit.request("INVITE", "sip:carol@example.com")
     assert len(kit.advance(3.6)) == 3
@@ -538,8 +538,8 @@ def test_request_is_not_stored_while_row_is_locked(phones):
 )
 def test_unnamed_apple_token_gets_the_type_that_is_left(kinds, prid):
     client = PushablePhone(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
-    found = [client.push_parameters(event) for event in ("call", "message")]
-    assert [(each["prid"], each["param"]) for each in found] == [
+    parameters = [client.push_parameters(event) for event in ("call", "message")]
+    assert [(each["prid"], each["param"]) for each in parameters] == [
         ("AAAA", "TEAM.app.voip"),
         ("BBBB", "TEAM.app"),
     ]

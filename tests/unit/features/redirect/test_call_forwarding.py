@@ -46,8 +46,8 @@ def kit(tmp_path: Path) -> PolicyKit:
         profiles=[],
         gateways={"carriers": {"members": members}},
     )
-    for user, place in PHONES.items():
-        policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    for user, source in PHONES.items():
+        policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{source}")
     return policy_kit
 
 
@@ -78,10 +78,10 @@ def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
     )
 
 
-@pytest.mark.parametrize("called", ["sip:b%6Fb@example.com", "sip:bob@192.0.2.100"])
-def test_forwarding_user_is_normalised_from_any_called_uri(kit, called):
+@pytest.mark.parametrize("uri", ["sip:b%6Fb@example.com", "sip:bob@192.0.2.100"])
+def test_forwarding_user_is_normalised_from_any_called_uri(kit, uri):
     out = redirect_with_302(
-        kit, kit.request("INVITE", called, **OUTSIDE)[-1], "<sip:4917155@example.com>"
+        kit, kit.request("INVITE", uri, **OUTSIDE)[-1], "<sip:4917155@example.com>"
     )
     assert str(out[-1]) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
     assert record_of(kit).forwarded_by == b"bob@example.com"
@@ -92,8 +92,8 @@ def test_failed_forward_goes_to_voicemail_of_original_callee(kit):
     out = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
     last = kit.answer(out, 486)[-1]
     assert str(last) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
-    told = [last.message.named(name) for name in (b"X-Called", b"Diversion")]
-    assert told == [[b"bob"], []], "no Diversion from the failed forward"
+    values = [last.message.named(name) for name in (b"X-Called", b"Diversion")]
+    assert values == [[b"bob"], []], "no Diversion from the failed forward"
 
 
 def test_voicemail_gets_identity_of_original_caller():
@@ -171,8 +171,8 @@ def forwarded_twice(directory: Path, follows: bool, goes_on: bool) -> tuple[Poli
     """Forward a call from Bob to Carol, and from Carol to a forbidden number."""
     (directory / "routing.py").write_text(BILLING_POLICY.format(follows=follows, goes_on=goes_on))
     kit = PolicyKit(directory / "routing.py", profiles=[])
-    for user, place in PHONES.items():
-        kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    for user, source in PHONES.items():
+        kit.register(f"sip:{user}@example.com", f"sip:{user}@{source}")
     sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)
     for user in ("carol", "900"):
         sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
@@ -234,10 +234,10 @@ def test_failure_of_other_branch_is_kept_when_redirect_is_rejected(kit):
     assert sent[-1].line == "400 Answer", "a Contact in a 400 is not followed"
 
 
-@pytest.mark.parametrize(("less", "more"), [(";q=0", ";q=0.1"), (";q=0.999", "")])
-def test_redirect_contact_with_highest_q_is_followed(kit, less, more):
+@pytest.mark.parametrize(("lower_q", "more"), [(";q=0", ";q=0.1"), (";q=0.999", "")])
+def test_redirect_contact_with_highest_q_is_followed(kit, lower_q, more):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-    contacts = [f"<sip:4917155@example.com>{less}", f"<sip:carol@example.com?a=b>{more}"]
+    contacts = [f"<sip:4917155@example.com>{lower_q}", f"<sip:carol@example.com?a=b>{more}"]
     contacts.insert(0, "<sip:no@such@place>")
     last = redirect_with_302(
         kit, invite, *contacts, Diversion="<sip:bob@example.com>;reason=No-Answer"
@@ -263,8 +263,8 @@ def test_forwarded_call_does_not_inherit_privileges_of_caller(tmp_path):
     (tmp_path / "routing.py").write_text(LOGGING_POLICY)
     kit = PolicyKit(tmp_path / "routing.py", profiles=[])
     kit.add_address(1, "192.0.2.50")
-    for user, place in PHONES.items():
-        kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    for user, source in PHONES.items():
+        kit.register(f"sip:{user}@example.com", f"sip:{user}@{source}")
     sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)
     for user in ("carol", "voicemail", "dave"):
         sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
@@ -295,15 +295,15 @@ async def on_request(request):
 
 
 @pytest.mark.parametrize("profiles", [None, []])
-@pytest.mark.parametrize("place", ["busy", "forbidden"])
-def test_header_and_body_changes_for_failed_redirect_are_reverted(tmp_path, place, profiles):
+@pytest.mark.parametrize("target", ["busy", "forbidden"])
+def test_header_and_body_changes_for_failed_redirect_are_reverted(tmp_path, target, profiles):
     (tmp_path / "routing.py").write_text(RENAMING)
     kit = PolicyKit(tmp_path / "routing.py", profiles=profiles)
     for user, at in PHONES.items():
         kit.register(f"sip:{user}@example.com", f"sip:{user}@{at}")
     invite = kit.request("INVITE", "sip:bob@example.com")[-1]
-    last = redirect_with_302(kit, invite, f"<sip:{place}@{CARRIER}>")[-1]
-    if place == "busy":
+    last = redirect_with_302(kit, invite, f"<sip:{target}@{CARRIER}>")[-1]
+    if target == "busy":
         last = kit.answer(last, 486)[-1]
     assert (last.to.hostport.decode(), last.message.body) == (PHONES["voicemail"], b"")
     (bye,) = kit.follow_up(kit.answer(last, 200)[-1], "BYE")
@@ -341,20 +341,20 @@ await request.follow(await request.relay(request.lookup()))
 
 
 @pytest.mark.parametrize(
-    ("contact", "asked"),
+    ("contact", "is_followed"),
     [
         ("<sip:carol@example.com?a=b>", True),
         ("<sip:carol@example.com", False),
         ("<tel:1 2>", False),
     ],
 )
-def test_redirect_is_followed_after_earlier_relay_was_declined(tmp_path, contact, asked):
+def test_redirect_is_followed_after_earlier_relay_was_declined(tmp_path, contact, is_followed):
     kit = with_policy(tmp_path, SECOND)
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
     invite = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.100")[-1], 603)[-1]
     assert redirect_with_302(kit, invite, contact)[-1].message.status == 603
-    told = [[*fields.values()][2:] for *_, fields in kit.world.log.events]
-    assert told == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * asked
+    logged = [[*fields.values()][2:] for *_, fields in kit.world.log.events]
+    assert logged == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * is_followed
 
 
 def test_forwarder_is_the_owner_of_the_binding_and_not_the_request_uri(tmp_path):

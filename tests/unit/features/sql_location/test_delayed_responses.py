@@ -60,16 +60,16 @@ class Table:
 
 
 class Counters(dict[int, int]):
-    def add(self, column: int, by: int) -> None:
-        self[column] = self.get(column, 0) + by
+    def add(self, column: int, amount: int) -> None:
+        self[column] = self.get(column, 0) + amount
 
 
 def delayed_responses(ring: Ring, limit: int = 100) -> tuple[DelayedRegisterResponses, Counters]:
     counters, refusals = Counters(), RejectedWritesCache(SharedByteString.create())
-    made = DelayedRegisterResponses(
+    queue = DelayedRegisterResponses(
         ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals
     )  # type: ignore[arg-type]
-    return made, counters
+    return queue, counters
 
 
 @dataclass
@@ -84,90 +84,90 @@ class Saved:
 
 
 def hold(
-    place: DelayedRegisterResponses, position: int, now: float = 0.0, changed: bool = True
+    queue: DelayedRegisterResponses, position: int, now: float = 0.0, changed: bool = True
 ) -> tuple[bool, Request]:
     request = Request()
-    return place.delay_response(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
+    return queue.delay_response(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
 
 
 def test_already_persisted_change_is_not_delayed():
-    place, counters = delayed_responses(Ring(durable=10))
-    held, request = hold(place, 10)
-    assert not held
+    queue, counters = delayed_responses(Ring(durable=10))
+    is_delayed, request = hold(queue, 10)
+    assert not is_delayed
     assert not request.responses
     assert counters == {}
 
 
 def test_responses_are_released_in_order_as_writes_persist():
     ring = Ring()
-    place, counters = delayed_responses(ring)
-    requests = [hold(place, position)[1] for position in (1, 2, 3)]
+    queue, counters = delayed_responses(ring)
+    requests = [hold(queue, position)[1] for position in (1, 2, 3)]
     assert all(request.is_response_deferred for request in requests)
     ring.durable = 2
-    place.send_responses_once_stored()
+    queue.send_responses_once_stored()
     assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(200, b"Contact: x\r\n")],
         [],
     ]
     ring.durable = 3
-    place.send_responses_once_stored()
+    queue.send_responses_once_stored()
     assert requests[2].responses == [(200, b"Contact: x\r\n")]
     assert counters == {STORAGE_PARKED: 3}
 
 
 def test_retransmission_waits_for_original_write():
-    place, _ = delayed_responses(Ring(durable=4, head_position=5))
-    held, _ = hold(place, 4, changed=False)
-    assert held
+    queue, _ = delayed_responses(Ring(durable=4, head_position=5))
+    is_delayed, _ = hold(queue, 4, changed=False)
+    assert is_delayed
 
 
 def test_requests_over_queue_limit_get_503_immediately():
-    place, counters = delayed_responses(Ring(), limit=2)
-    requests = [hold(place, 1)[1] for _ in range(3)]
+    queue, counters = delayed_responses(Ring(), limit=2)
+    requests = [hold(queue, 1)[1] for _ in range(3)]
     assert [request.responses for request in requests] == [[], [], [(503, RETRY)]]
     assert counters == {STORAGE_PARKED: 2, STORAGE_PARKED_REFUSED: 1}
 
 
 def test_request_waiting_too_long_gets_503():
     ring = Ring()
-    place, counters = delayed_responses(ring)
-    requests = [hold(place, position, now)[1] for position, now in ((1, 0.0), (2, 1.0), (3, 2.0))]
-    place.reject_timed_out_registers(2.9)
+    queue, counters = delayed_responses(ring)
+    requests = [hold(queue, position, now)[1] for position, now in ((1, 0.0), (2, 1.0), (3, 2.0))]
+    queue.reject_timed_out_registers(2.9)
     assert not any(request.responses for request in requests)
     ring.durable = 1  # no notification yet, but the first request must still succeed
-    place.reject_timed_out_registers(4.0)
+    queue.reject_timed_out_registers(4.0)
     assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(503, RETRY)],
         [],
     ]
     assert counters == {STORAGE_PARKED: 3, STORAGE_PARKED_LATE: 1}
-    place.reject_timed_out_registers(5.0)
+    queue.reject_timed_out_registers(5.0)
     assert requests[2].responses == [(503, RETRY)]
     for position in (4, 5):
-        hold(place, position, 5.0)
-    place.reject_timed_out_registers(9.0)
+        hold(queue, position, 5.0)
+    queue.reject_timed_out_registers(9.0)
     assert counters[STORAGE_PARKED_LATE] == 4
 
 
 def test_only_request_with_rejected_row_gets_500():
     ring = Ring()
-    place, counters = delayed_responses(ring)
+    queue, counters = delayed_responses(ring)
     requests = []
     for position in (1, 2, 3):
-        version = place.version_clock.next_version(position << 16)  # a minute later each
-        requests.append(hold(place, position)[1])
+        version = queue.version_clock.next_version(position << 16)  # a minute later each
+        requests.append(hold(queue, position)[1])
         if position == 2:
-            RejectedWriteLog(place.rejected_writes.shared_list).add(
+            RejectedWriteLog(queue.rejected_writes.shared_list).add(
                 [1, aor_change_hash(AOR, version)], 3
             )
     # The replacement storage process rejects another user's change with the same version.
-    RejectedWriteLog(place.rejected_writes.shared_list).add(
+    RejectedWriteLog(queue.rejected_writes.shared_list).add(
         [aor_change_hash(b"bob@example.com", version)], 3
     )
     ring.durable = 3
-    place.send_responses_once_stored()
+    queue.send_responses_once_stored()
     assert [request.responses for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(500, b"")],
@@ -179,46 +179,46 @@ def test_only_request_with_rejected_row_gets_500():
 def test_rejection_published_during_release_gets_500():
     """Storage publishes rejections first and its position second."""
     ring = Ring()
-    place, _ = delayed_responses(ring)
+    queue, _ = delayed_responses(ring)
     log, version = (
-        RejectedWriteLog(place.rejected_writes.shared_list),
-        place.version_clock.next_version(1),
+        RejectedWriteLog(queue.rejected_writes.shared_list),
+        queue.version_clock.next_version(1),
     )
-    request = hold(place, 1)[1]
+    request = hold(queue, 1)[1]
     ring.processed_position = lambda _: log.add({aor_change_hash(AOR, version)}, 1) or 1
-    place.send_responses_once_stored()
+    queue.send_responses_once_stored()
     assert request.responses == [(500, b"")]
 
 
 def test_row_rejected_before_response_is_queued_gets_500():
     """The database may be faster than the worker, and a phone may retransmit."""
-    place, _ = delayed_responses(Ring(durable=9, head_position=9))
+    queue, _ = delayed_responses(Ring(durable=9, head_position=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
-    binding.version = place.version_clock.next_version(1)
-    RejectedWriteLog(place.rejected_writes.shared_list).add(
+    binding.version = queue.version_clock.next_version(1)
+    RejectedWriteLog(queue.rejected_writes.shared_list).add(
         {aor_change_hash(AOR, binding.version)}, 9
     )
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
     table = Table(9, encode([*others, binding]))
     for changed in (True, False):
         request = Request()
-        assert place.delay_response(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
+        assert queue.delay_response(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
         assert request.responses == [(500, b"")]
     other = Request(message=SimpleNamespace(call_id=b"another phone"))
     for each in (table, Table(9, b"no record"), Table(9)):
-        assert not place.delay_response(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
+        assert not queue.delay_response(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
 
 
 def test_rejection_log_overflow_yields_503_for_all_affected():
     ring = Ring()
-    place, _ = delayed_responses(ring)
-    log = RejectedWriteLog(place.rejected_writes.shared_list)
-    early, late = (hold(place, position)[1] for position in (5, 6))
+    queue, _ = delayed_responses(ring)
+    log = RejectedWriteLog(queue.rejected_writes.shared_list)
+    early, late = (hold(queue, position)[1] for position in (5, 6))
     log.add(range(MAX_REJECTED_WRITES + 1), 5)
-    again = RejectedWriteLog(place.rejected_writes.shared_list)  # opened by a replacement process
-    place.send_responses_once_stored()
+    again = RejectedWriteLog(queue.rejected_writes.shared_list)  # opened by a replacement process
+    queue.send_responses_once_stored()
     again.add(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
     ring.durable = 6
-    place.send_responses_once_stored()
+    queue.send_responses_once_stored()
     assert [early.responses, late.responses] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]
-    assert len(place.rejected_writes.rejected_change_hashes) == MAX_REJECTED_WRITES
+    assert len(queue.rejected_writes.rejected_change_hashes) == MAX_REJECTED_WRITES

@@ -59,9 +59,11 @@ def test_register_is_handled_by_storage_process(node, source):
     ((kind, fields, _),) = node.queries
     assert (kind, fields) == (QueryKind.REGISTER, [register, source.sockaddr, b"192.0.2.100:5070"])
     contact = b"Contact: <sip:alice@192.0.2.1:5060>;expires=60\r\n"
-    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[b"202", b"Fine", contact]]))
-    assert (answer.line, answer.to) == ("202 Fine", source)
-    assert answer.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
+    (response,) = node.complete_query(
+        StorageResult(QueryStatus.ANSWERED, [[b"202", b"Fine", contact]])
+    )
+    assert (response.line, response.to) == ("202 Fine", source)
+    assert response.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
 
 
 @pytest.mark.parametrize(
@@ -69,9 +71,9 @@ def test_register_is_handled_by_storage_process(node, source):
 )
 def test_register_gets_503_without_database(node, result):
     node.deliver(node.alice.register(), ALICE)
-    (answer,) = node.complete_query(result)
-    assert (answer.message.status, answer.header("Retry-After")) == (503, "7")
-    assert answer.message.reason == reason_phrase(503)
+    (response,) = node.complete_query(result)
+    assert (response.message.status, response.header("Retry-After")) == (503, "7")
+    assert response.message.reason == reason_phrase(503)
     assert node.count("storage:parked_late") == 1
 
 
@@ -98,11 +100,11 @@ def test_callee_is_looked_up_for_every_call(node):
     assert str(invite) == "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"
     node.call("sip:bob@example.com")
     assert len(node.queries) == 2
-    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, []))
-    assert answer.message.status == 404, "the binding was removed meanwhile"
+    (response,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, []))
+    assert response.message.status == 404, "the binding was removed meanwhile"
     node.call("sip:bob@example.com")
-    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[b"no record"]]))
-    assert (answer.message.status, node.location.count) == (404, 0)
+    (response,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, [[b"no record"]]))
+    assert (response.message.status, node.location.count) == (404, 0)
 
 
 def test_call_cancelled_during_lookup_is_not_forwarded(node):
@@ -119,8 +121,8 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
 def test_policy_without_response_yields_500_after_lookup(tmp_path):
     node = Node(tmp_path, no_response)
     node.call("sip:bob@example.com")
-    (answer,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, []))
-    assert answer.message.status == 500
+    (response,) = node.complete_query(StorageResult(QueryStatus.ANSWERED, []))
+    assert response.message.status == 500
 
 
 def test_in_dialog_request_causes_no_lookup(node):
@@ -138,8 +140,10 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
         node.worker.features[SqlOnlyLocationClient].expire_fetched_records(node.started + since)
-        known = sorted(key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0])
-        assert known == users.split()
+        cached_users = sorted(
+            key.partition(b"@")[0].decode() for key, _ in node.location.scan(0, 999)[0]
+        )
+        assert cached_users == users.split()
 
 
 def test_full_location_table_is_counted_but_not_an_error(node):
@@ -160,8 +164,8 @@ def test_malformed_request_uri_still_reaches_policy(tmp_path):
 @pytest.mark.parametrize("result", [UNAVAILABLE, TIMED_OUT])
 def test_call_gets_503_without_database(node, result):
     node.call("sip:bob@example.com")
-    (answer,) = node.complete_query(result)
-    assert (answer.message.status, answer.header("Retry-After")) == (503, "7")
+    (response,) = node.complete_query(result)
+    assert (response.message.status, response.header("Retry-After")) == (503, "7")
 
 
 @pytest.mark.parametrize(

@@ -156,8 +156,8 @@ def test_forwarded_call_keeps_its_identity_and_gets_a_div_passport(tmp_path):
 def test_second_forwarding_continues_the_chain(tmp_path):
     provider = Provider(tmp_path, FORWARD)
     received = provider.div(CALLEE, OFFICE), provider.shaken()
-    div, *kept = identities(provider.call(*received, uri=f"sip:+{OFFICE}@{NEXT_HOP}"))
-    assert (numbers_of(div), tuple(kept)) == ((CALLER, OFFICE, MOBILE), received)
+    div, *earlier = identities(provider.call(*received, uri=f"sip:+{OFFICE}@{NEXT_HOP}"))
+    assert (numbers_of(div), tuple(earlier)) == ((CALLER, OFFICE, MOBILE), received)
 
 
 @pytest.mark.parametrize(
@@ -198,8 +198,8 @@ def test_call_redirected_by_a_phone_gets_a_div_passport(tmp_path, is_signed):
     ringing = provider.call(*received, uri=f"sip:+{CALLEE}@example.com")
     redirect = {"Contact": f"<sip:+{MOBILE}@example.com>"}
     invite = provider.kit.answer(ringing, 302, headers=redirect)[-1]
-    ours = [numbers_of(identity) for identity in identities(invite) if identity not in received]
-    assert ours == [(CALLER, CALLEE)] * (not is_signed) + [(CALLER, CALLEE, MOBILE)]
+    signed = [numbers_of(identity) for identity in identities(invite) if identity not in received]
+    assert signed == [(CALLER, CALLEE)] * (not is_signed) + [(CALLER, CALLEE, MOBILE)]
     assert len(identities(invite)) == 2
 
 

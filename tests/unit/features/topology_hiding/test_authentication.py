@@ -43,8 +43,8 @@ def test_transferor_authenticates_in_topology_hidden_call(tmp_path: Path, hides:
     (datagram,) = kit.receive(alice.in_dialog("REFER", headers=to, cseq="70"))
     assert datagram.message.status == 407
 
-    shown = contact_uri(answer.message.headers(CONTACT)[0]).decode()
-    for uri, status in (("sip:carol@192.0.2.60", 407), (shown, 202)):
+    contact = contact_uri(answer.message.headers(CONTACT)[0]).decode()
+    for uri, status in (("sip:carol@192.0.2.60", 407), (contact, 202)):
         line = credentials(datagram.message, "REFER", uri, "alice", "pw")
         sent = kit.receive(alice.in_dialog("REFER", headers=f"{to}|{line}"))
         assert sent[0].message.status == status

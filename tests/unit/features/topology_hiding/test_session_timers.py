@@ -65,25 +65,30 @@ def test_session_timer_is_end_to_end_without_b2bua(tmp_path, world):
 
 
 @pytest.mark.parametrize(
-    ("more", "told"),
+    ("more", "expected"),
     [
         (f'headers="{REQUESTS_TIMER}"', "alice <- 200"),
         (f'headers="{REQUESTS_TIMER}|Content-Type: application/sdp" body=v=0', "bob <- UPDATE"),
-        (f'headers="{REQUESTS_TIMER}|P-Asserted-Identity: <sip:carol@example.com>"', "bob <- UPDATE"),
+        (
+            f'headers="{REQUESTS_TIMER}|P-Asserted-Identity: <sip:carol@example.com>"',
+            "bob <- UPDATE",
+        ),
         (f'headers="{REQUESTS_TIMER}|Remote-Party-ID: <sip:carol@example.com>"', "bob <- UPDATE"),
         ("", "bob <- UPDATE"),
     ],
 )
-def test_update_that_is_more_than_a_refresh_is_forwarded(tmp_path, more, told):
+def test_update_that_is_more_than_a_refresh_is_forwarded(tmp_path, more, expected):
     flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "")
-    assert flow.run([f"dialog alice UPDATE {more}"])[-1].startswith(told)
+    assert flow.run([f"dialog alice UPDATE {more}"])[-1].startswith(expected)
 
 
 def test_refresh_in_ended_call_gets_481(tmp_path):
     """The sender may have missed the BYE."""
     flow = set_up_call(tmp_path, "policy=b2bua dialogs=99", "")
     flow.run(["end alice-2", "sweep"])
-    assert flow.run([f'dialog alice UPDATE headers="{REQUESTS_TIMER}"'])[-1].startswith("alice <- 481")
+    assert flow.run([f'dialog alice UPDATE headers="{REQUESTS_TIMER}"'])[-1].startswith(
+        "alice <- 481"
+    )
 
 
 def test_other_requests_do_not_affect_session_timer(tmp_path):
@@ -106,8 +111,8 @@ def test_refresh_by_proxy_does_not_change_session(tmp_path, allow, method):
     flow.run(["wait 301", "sweep"])
     sent = flow.phones["bob"].received[-1]
     assert (sent.method, sent.body) == (method, b"v=0" if method == "INVITE" else b"")
-    said = [sent.headers(header) for header in (SESSION_EXPIRES, SUPPORTED)]
-    assert said == [[b"600;refresher=uac"], [b"timer"]]
+    values = [sent.headers(header) for header in (SESSION_EXPIRES, SUPPORTED)]
+    assert values == [[b"600;refresher=uac"], [b"timer"]]
     flow.run([f"reply bob 481 {method}"])
     assert f"({'ReINVITE ' * (not allow)}Ping Timeout" in flow.run(["calls"])[0]
 
@@ -170,10 +175,12 @@ def test_local_200_to_update_has_contact_of_other_party(tmp_path, requester, oth
     flow.run(["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={two}"])
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
     phone = flow.phones[requester]
-    known = next(message for message in phone.received[1:] if message.has(CONTACT)).headers(CONTACT)
+    first_message = next(message for message in phone.received[1:] if message.has(CONTACT)).headers(
+        CONTACT
+    )
     flow.run([f'dialog {requester} UPDATE headers="{REQUESTS_TIMER}"'])
-    assert phone.received[-1].headers(CONTACT) == known
-    assert other.encode() in known[0]
+    assert phone.received[-1].headers(CONTACT) == first_message
+    assert other.encode() in first_message[0]
 
 
 def test_timer_headers_are_removed_between_legs():
@@ -239,16 +246,16 @@ def test_2xx_to_proxy_refresh_updates_remote_target(tmp_path, side, world, metho
 
 
 @pytest.mark.parametrize(
-    ("before", "answer"),
+    ("before", "response"),
     [
         ("wait 0", "488 contact=sip:new@192.0.2.9"),
         ("wait 0", "200 contact=sip:bob@10.0.0.2"),
         ("crash", '200 contact=sip:new@192.0.2.9 swap="z9hG4bK -> z9hG4bK0"'),
     ],
 )
-def test_failure_private_contact_or_foreign_branch_keeps_remote_target(tmp_path, before, answer):
+def test_failure_private_contact_or_foreign_branch_keeps_remote_target(tmp_path, before, response):
     flow = start_refresh(tmp_path, "with_pings", "bob")
-    sent = flow.run([before, f"reply bob {answer}", "end alice-2", "sweep"])
+    sent = flow.run([before, f"reply bob {response}", "end alice-2", "sweep"])
     assert [line.split()[2:4] for line in sent if line.startswith("bob")] == [
         [method, "sip:bob@192.0.2.2:5060"] for method in ("ACK", "BYE")
     ]
@@ -262,11 +269,11 @@ def test_retransmitted_2xx_does_not_undo_later_target_refresh(tmp_path):
     assert flow.run(["dialog alice INFO"])[-1].startswith("bob <- INFO sip:new@")
 
 
-@pytest.mark.parametrize(("said", "seconds"), [(100, 100), (0, 90)])
-def test_2xx_to_proxy_refresh_may_shorten_session_interval(tmp_path, said, seconds):
+@pytest.mark.parametrize(("interval", "seconds"), [(100, 100), (0, 90)])
+def test_2xx_to_proxy_refresh_may_shorten_session_interval(tmp_path, interval, seconds):
     """The minimum is 90 seconds (RFC 4028 §9); otherwise every sweep would send a refresh."""
     flow = start_refresh(tmp_path, "b2bua", "bob")
-    flow.run([f'reply bob 200 headers="Session-Expires: {said};refresher=uac"'])
+    flow.run([f'reply bob 200 headers="Session-Expires: {interval};refresher=uac"'])
     assert flow.run(["show Session-Expires", f"wait {seconds // 2 - 1}", "sweep"])[1:] == []
     assert flow.run(["wait 1", "sweep"])[-1].endswith(f"Session-Expires: {seconds};refresher=uac")
 
@@ -285,17 +292,23 @@ def test_proxies_on_both_legs_stay_in_route_set_after_refresh(tmp_path, dialogs)
     flow.run([f"world policy=hide_topology {dialogs}", "phone alice 192.0.2.1:5060"])
     flow.run(["registered bob 192.0.2.2:5060"])
     alice, bob = flow.phones.values()
-    hers, his = ([b"<sip:192.0.2.%d;lr>" % n for n in pair] for pair in ((1, 6), (2, 7)))
+    alice_routes, bob_routes = (
+        [b"<sip:192.0.2.%d;lr>" % n for n in pair] for pair in ((1, 6), (2, 7))
+    )
     vias = [b"SIP/2.0/UDP 192.0.2.%d;branch=z9hG4bK%d" % (n, n) for n in (6, 8)]
-    lines = [b"Via: " + each for each in vias] + [b"Record-Route: " + each for each in hers]
+    lines = [b"Via: " + each for each in vias] + [b"Record-Route: " + each for each in alice_routes]
     flow.run([f'invite alice bob headers="{b"|".join(lines).decode()}"'])
-    lines = [b"Record-Route: " + each for each in his[::-1]]
+    lines = [b"Record-Route: " + each for each in bob_routes[::-1]]
     flow.run([f'reply bob 200 headers="{b"|".join(lines).decode()}"', "ack alice"])
     message, answer = bob.last("INVITE"), alice.final_response()
     assert (message.via_count, message.has(RECORD_ROUTE)) == (1, False)
-    assert (answer.values(VIA)[1:], answer.values(RECORD_ROUTE)) == (vias, hers)
+    assert (answer.values(VIA)[1:], answer.values(RECORD_ROUTE)) == (vias, alice_routes)
     alice.routes = bob.routes = []  # their proxies have removed their Routes
-    for requester, other, routes in ((alice, bob, his), (bob, alice, hers), (alice, bob, his)):
+    for requester, other, routes in (
+        (alice, bob, bob_routes),
+        (bob, alice, alice_routes),
+        (alice, bob, bob_routes),
+    ):
         flow.run([f"dialog {requester.name} UPDATE", f"reply {other.name} 200 UPDATE"])
         assert other.last("UPDATE").values(ROUTE) == routes
         other.peer = contact_uri(other.last("UPDATE").header(CONTACT)).decode()
@@ -321,18 +334,20 @@ def test_policy_may_retry_reinvite_and_reply_with_own_contact(tmp_path):
 
 def test_session_timer_stays_on_b2bua_leg_bridged_to_plain_call(tmp_path):
     flow = set_up_call(tmp_path, "policy=b2bua_to_bob dialogs=99", "Session-Expires: 900")
-    said = 'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
-    alice, hers = flow.phones["alice"], [b"600;refresher=uas"]
+    options = (
+        'body=media headers="Content-Type: application/sdp|Supported: timer|Session-Expires: %s"'
+    )
+    alice, expected = flow.phones["alice"], [b"600;refresher=uas"]
     flow.run(["registered carol 192.0.2.3:5060"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
-    flow.run([f"reply carol 200 {said % 300}", "wait 0"])
-    assert alice.last("INVITE").headers(SESSION_EXPIRES) == hers
-    flow.run([f"reply alice 200 {said % '600;refresher=uas'}", "wait 0"])
-    flow.run([f"dialog alice UPDATE {said % 600}", "reply carol 200 UPDATE"])
+    flow.run([f"reply carol 200 {options % 300}", "wait 0"])
+    assert alice.last("INVITE").headers(SESSION_EXPIRES) == expected
+    flow.run([f"reply alice 200 {options % '600;refresher=uas'}", "wait 0"])
+    flow.run([f"dialog alice UPDATE {options % 600}", "reply carol 200 UPDATE"])
     assert not flow.phones["carol"].last("UPDATE").has(SESSION_EXPIRES)
-    flow.run([f"dialog carol UPDATE {said % 300}"])
-    assert alice.last("UPDATE").headers(SESSION_EXPIRES) == hers
-    flow.run([f"reply alice 200 UPDATE {said % '600;refresher=uas'}"])
+    flow.run([f"dialog carol UPDATE {options % 300}"])
+    assert alice.last("UPDATE").headers(SESSION_EXPIRES) == expected
+    flow.run([f"reply alice 200 UPDATE {options % '600;refresher=uas'}"])
     assert not flow.phones["carol"].received[-1].has(SESSION_EXPIRES)
 
 
@@ -342,8 +357,8 @@ def test_transferred_callee_keeps_its_own_session_expires(tmp_path):
     flow.run(['dialog alice REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run(['reply carol 200 body=media headers="Content-Type: application/sdp"', "wait 0"])
     assert flow.phones["bob"].last("INVITE").headers(SESSION_EXPIRES) == [b"900;refresher=uas"]
-    said = "Content-Type: application/sdp|Session-Expires: 800;refresher=uas"
-    flow.run([f'reply bob 200 body=media headers="{said}"', "wait 0", "dialog carol UPDATE"])
+    headers = "Content-Type: application/sdp|Session-Expires: 800;refresher=uas"
+    flow.run([f'reply bob 200 body=media headers="{headers}"', "wait 0", "dialog carol UPDATE"])
     assert flow.phones["bob"].last("UPDATE").headers(SESSION_EXPIRES) == [b"800;refresher=uas"]
 
 
@@ -357,10 +372,10 @@ def test_spiralled_call_may_keep_call_id_generated_by_proxy(tmp_path):
     for number, name in enumerate(("alice", "bob", "carol"), 1):
         flow.run([f"registered {name} 192.0.2.{number}:5060"])
     flow.run(["invite alice bob"])
-    came = flow.phones["bob"].last("INVITE").call_id.decode()
-    flow.run([f'invite bob carol call_id={came} from="<sip:alice@example.com>;tag=alice2"'])
+    call_id = flow.phones["bob"].last("INVITE").call_id.decode()
+    flow.run([f'invite bob carol call_id={call_id} from="<sip:alice@example.com>;tag=alice2"'])
     flow.run(["reply carol 200", "ack bob", "bye carol"])
-    assert flow.phones["bob"].last("BYE").call_id.decode() == came
+    assert flow.phones["bob"].last("BYE").call_id.decode() == call_id
 
 
 @pytest.mark.parametrize("size", [0, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_SDP_BYTES + 1])

@@ -53,9 +53,9 @@ def test_token_decrypts_only_with_same_secret_and_context():
 )
 def test_token_is_decrypted_by_another_signer_with_same_secret(text):
     for packs in (False, True):
-        there = Signer(b"a secret of some length")
-        made = encrypt_token(SIGNER, b"branch", [text, b""], packs)
-        assert decrypt_token(there, b"branch", made, packs) == [text, b""]
+        other_signer = Signer(b"a secret of some length")
+        token = encrypt_token(SIGNER, b"branch", [text, b""], packs)
+        assert decrypt_token(other_signer, b"branch", token, packs) == [text, b""]
 
 
 @pytest.mark.parametrize("text", [b"", b"A", b"====", b"\xff\xfe", b"not sealed by anybody"])
@@ -66,48 +66,48 @@ def test_invalid_token_decrypts_to_nothing(text):
 def test_rewritten_call_id_maps_to_same_worker():
     for number in range(300):
         own = b"%d-1a2b3c@192.168.1.%d" % (number * 7919, number % 256)
-        shown = external_call_id(SIGNER, b"PBX", own, b"tag")
-        assert shown.startswith(b"PBX.")
-        assert b"192.168" not in shown
-        assert hash_call_id(shown) % SHARD_COUNT == hash_call_id(own) % SHARD_COUNT
-        assert internal_call_id(SIGNER, shown) == own
-        assert internal_call_id(OTHER, shown) == shown
-        assert external_call_id(SIGNER, b"PBX", own, b"other") != shown
+        rewritten = external_call_id(SIGNER, b"PBX", own, b"tag")
+        assert rewritten.startswith(b"PBX.")
+        assert b"192.168" not in rewritten
+        assert hash_call_id(rewritten) % SHARD_COUNT == hash_call_id(own) % SHARD_COUNT
+        assert internal_call_id(SIGNER, rewritten) == own
+        assert internal_call_id(OTHER, rewritten) == rewritten
+        assert external_call_id(SIGNER, b"PBX", own, b"other") != rewritten
 
 
 def test_call_id_too_long_to_rewrite_is_unchanged():
     assert external_call_id(SIGNER, b"th", b"x" * 100, b"tag") != b"x" * 100
     long = bytes(range(48, 58)) * 25
-    shown = external_call_id(SIGNER, b"th", long, b"tag")
-    assert len(shown) <= 255
-    assert internal_call_id(SIGNER, shown) == long
+    rewritten = external_call_id(SIGNER, b"th", long, b"tag")
+    assert len(rewritten) <= 255
+    assert internal_call_id(SIGNER, rewritten) == long
     assert internal_call_id(SIGNER, b"a.b.c@host") == b"a.b.c@host"
     assert external_call_id(SIGNER, b"", long, b"tag") == long
 
 
 def test_rewritten_call_id_never_exceeds_255_bytes():
     own = b"x" * 150
-    shown = [external_call_id(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
-    assert max(map(len, shown)) == 255
-    assert {internal_call_id(SIGNER, each) for each in shown} == {own}
+    rewritten = [external_call_id(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
+    assert max(map(len, rewritten)) == 255
+    assert {internal_call_id(SIGNER, each) for each in rewritten} == {own}
 
 
 def test_rewritten_tag_encodes_party_and_dialog_id():
     for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
-        hidden = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
-        party = decode_b2bua_tag(SIGNER, external_tag(SIGNER, hidden, side, b"same"))
+        hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
+        party = decode_b2bua_tag(SIGNER, external_tag(SIGNER, hiding, side, b"same"))
         assert (party.party, party.did, party.tag) == (side, did, b"same")
-        assert external_tag(SIGNER, hidden, side, b"") == b""
+        assert external_tag(SIGNER, hiding, side, b"") == b""
 
 
 def test_tag_too_long_to_rewrite_is_rejected():
-    hidden = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>")
-    shown = []
+    hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>")
+    rewritten = []
     with pytest.raises(BadMessage, match="too long"):
-        shown.extend(
-            external_tag(SIGNER, hidden, TO_CALLER, b"x" * size) for size in range(150, 255)
+        rewritten.extend(
+            external_tag(SIGNER, hiding, TO_CALLER, b"x" * size) for size in range(150, 255)
         )
-    assert len(shown[-1]) == 255
+    assert len(rewritten[-1]) == 255
 
 
 def test_duplicate_tag_parameters_are_both_rewritten():
@@ -126,24 +126,24 @@ def test_replaces_parameters_are_case_insensitive():
     assert (
         to_tag_from_replaces(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
     )
-    shown = external_dialog_ref(
+    rewritten = external_dialog_ref(
         SIGNER, TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name
     )
-    assert shown.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
-    assert internal_dialog_ref(SIGNER, shown) == name
-    known = external_call_id(SIGNER, b"th", b"call", b"other")
+    assert rewritten.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
+    assert internal_dialog_ref(SIGNER, rewritten) == name
+    external_id = external_call_id(SIGNER, b"th", b"call", b"other")
     assert external_dialog_ref(
         SIGNER, TopologyHidingState(b"t", b"th"), True, name
-    ) == name.replace(b"call", known)
+    ) == name.replace(b"call", external_id)
 
 
 def test_cache_of_rewritten_values_is_limited():
-    signer, hidden = (
+    signer, hiding = (
         Signer(b"a secret of some length"),
         TopologyHidingState(b"b", own_routes=b"<sip:h;lr;did=1>"),
     )
     for show in (
-        partial(external_tag, signer, hidden, TO_CALLER),
+        partial(external_tag, signer, hiding, TO_CALLER),
         partial(external_call_id, signer, b"th", b"x"),
     ):
         signer.masked_call_id_and_tag_cache.update(dict.fromkeys(range(20_000)))

@@ -46,7 +46,7 @@ def test_each_party_sees_only_proxy_address_of_its_own_network(
 
 
 @pytest.mark.parametrize(
-    ("said", "routes"),
+    ("options", "routes"),
     [
         ("", [b"<sip:192.0.2.2:5060;lr>"]),
         (
@@ -56,10 +56,10 @@ def test_each_party_sees_only_proxy_address_of_its_own_network(
     ],
 )
 def test_callee_behind_proxy_stays_reachable_after_target_refresh(
-    tmp_path: Path, said: str, routes: list[bytes]
+    tmp_path: Path, options: str, routes: list[bytes]
 ) -> None:
     """No dialog record has the route, and the caller's Contact was built before it was known."""
-    flow, hers = Flow(tmp_path), [b"<sip:192.0.2.1;lr>", b"<sip:10.0.0.9;lr>"]
+    flow, alice_routes = Flow(tmp_path), [b"<sip:192.0.2.1;lr>", b"<sip:10.0.0.9;lr>"]
     flow.run(
         [
             "world policy=hide_topology",
@@ -67,10 +67,10 @@ def test_callee_behind_proxy_stays_reachable_after_target_refresh(
             "registered bob 192.0.2.2:5060",
         ]
     )
-    flow.run([f'invite alice bob headers="Record-Route: {b",".join(hers).decode()}"'])
+    flow.run([f'invite alice bob headers="Record-Route: {b",".join(alice_routes).decode()}"'])
     flow.run(["reply bob 200", "ack alice"])
     vias = "SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKp, SIP/2.0/UDP 10.0.0.2;branch=z9hG4bKb"
-    flow.run([f'dialog bob INVITE contact=sip:bob@10.0.0.2 via="{vias}" headers="{said}"'])
+    flow.run([f'dialog bob INVITE contact=sip:bob@10.0.0.2 via="{vias}" headers="{options}"'])
     alice = flow.phones["alice"]
     alice.peer = contact_uri(alice.last("INVITE").headers(CONTACT)[0]).decode()
     alice.routes = []  # the caller's proxies have removed their Routes
@@ -79,7 +79,7 @@ def test_callee_behind_proxy_stays_reachable_after_target_refresh(
     assert (message.request_uri, message.values(ROUTE)) == (b"sip:bob@10.0.0.2", routes)
     moved = contact_uri(flow.phones["bob"].final_response().header(CONTACT)).decode()
     flow.run([f"dialog bob INFO uri={moved}"])
-    assert alice.last("INFO").values(ROUTE) == hers
+    assert alice.last("INFO").values(ROUTE) == alice_routes
 
 
 def hidden_call(directory: Path, world: str) -> Flow:
@@ -118,8 +118,8 @@ def test_tampered_contact_is_not_routed(tmp_path: Path, world: str, swap: str) -
 def test_local_rejection_has_no_contact(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "b2bua dialogs=99")
     flow.run(['dialog alice INVITE headers="Session-Expires: 1"'])
-    refusal = flow.phones["alice"].received[-1]
-    assert (refusal.status, refusal.has(CONTACT)) == (422, False)
+    rejection = flow.phones["alice"].received[-1]
+    assert (rejection.status, rejection.has(CONTACT)) == (422, False)
 
 
 @pytest.mark.parametrize("status", [180, 300])
@@ -135,8 +135,8 @@ def test_redirect_keeps_its_contact_and_has_no_record_route(tmp_path: Path) -> N
     flow.run(['invite alice bob headers="Max-Breadth: 8|Record-Route: <sip:192.0.2.1;lr>"'])
     assert flow.phones["bob"].last("INVITE").named(b"Max-Breadth") == [b"4"]
     flow.run(["reply desk 486", "reply bob 300 contact=sip:carol@example.com"])
-    answer = flow.phones["alice"].final_response()
-    assert (answer.values(CONTACT), answer.has(RECORD_ROUTE)) == (
+    redirect = flow.phones["alice"].final_response()
+    assert (redirect.values(CONTACT), redirect.has(RECORD_ROUTE)) == (
         [b"<sip:carol@example.com>"],
         False,
     )
@@ -168,10 +168,10 @@ def test_target_refresh_in_second_call_with_same_key_survives_crash(tmp_path: Pa
 
 def test_replaces_must_match_both_tags(tmp_path: Path) -> None:
     flow = hidden_call(tmp_path, "hide_topology dialogs=99")
-    named = "Replaces: alice-1;to-tag=%s;from-tag=alice1"
+    replaces = "Replaces: alice-1;to-tag=%s;from-tag=alice1"
     for tag in ("guessed", "bob"):
         sent = flow.run(
-            [f'request alice INVITE {flow.phones["alice"].peer} headers="{named % tag}"']
+            [f'request alice INVITE {flow.phones["alice"].peer} headers="{replaces % tag}"']
         )
         assert sent[-1].startswith("bob <- INVITE") == (tag == "bob")
 

@@ -52,8 +52,8 @@ def test_request_to_user_is_sent_to_all_contacts(tmp_path):
     assert desk.header("Contact") is desk.header("Route") is None
     assert desk.message.from_addr.uri == b"sip:desk@example.com"
     assert kit.answer(desk, 486) == []
-    (answer,) = kit.answer(mobile, 202, "Accepted")
-    assert answer.line == "200 202 Accepted"
+    (response,) = kit.answer(mobile, 202, "Accepted")
+    assert response.line == "200 202 Accepted"
     assert [kit.count(name) for name in ("sipherd:own_requests", "tm:UAC_transactions")] == [2, 2]
 
 
@@ -67,22 +67,22 @@ def test_content_type_is_not_duplicated(tmp_path, name):
 
 
 def test_request_uses_connection_of_phone_while_open(tmp_path):
-    kit, table, place = harness(tmp_path), FlowTable.create(0, 7), address("203.0.113.9:40001")
+    kit, table, source = harness(tmp_path), FlowTable.create(0, 7), address("203.0.113.9:40001")
     table.reset()
-    flow = table.add_connection(1, FIRST_STREAM_LISTENER_ID, TCP, False, 0, place.sockaddr)
-    place, worker = address_with_transport(place, TCP, flow), kit.world.worker
-    kit.register("sip:bob@example.com", "sip:bob@10.0.0.3", source=place.uri_target.decode())
-    ours = worker.identity.listeners[0]
+    flow = table.add_connection(1, FIRST_STREAM_LISTENER_ID, TCP, False, 0, source.sockaddr)
+    source, worker = address_with_transport(source, TCP, flow), kit.world.worker
+    kit.register("sip:bob@example.com", "sip:bob@10.0.0.3", source=source.uri_target.decode())
+    listener = worker.identity.listeners[0]
     worker.identity = ServerIdentity(
-        [ours], (b"example.com",), (address_with_transport(ours, TCP),)
+        [listener], (b"example.com",), (address_with_transport(listener, TCP),)
     )
     worker.flow_tables = FlowTables([table])
     for header, is_kept_open in (("Require", False), ("Supported", True)):
-        register = ScriptedPhone("eve", place).register(headers=f"{header}: telepathy")
-        kit.world.deliver(register, place, FIRST_STREAM_LISTENER_ID)
+        register = ScriptedPhone("eve", source).register(headers=f"{header}: telepathy")
+        kit.world.deliver(register, source, FIRST_STREAM_LISTENER_ID)
         assert table.has_registration(flow) is is_kept_open
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
-    assert (sent.to, sent.listener) == (place, FIRST_STREAM_LISTENER_ID)
+    assert (sent.to, sent.listener) == (source, FIRST_STREAM_LISTENER_ID)
     (phone,) = lookup(kit.world.location, b"eve@example.com", "", worker.wall)
     assert phone.socket == b"192.0.2.100:5060;transport=tcp"
     table.mark_connection_closed(1)
@@ -92,16 +92,16 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
 def test_generated_call_id_maps_to_sending_worker(tmp_path):
     kit = harness(tmp_path)
     kit.world.worker.features[PolicyServices].owns_call_id = lambda call_id: call_id[0] % 4 == 0
-    found = set()
+    owners = set()
     for number in range(8):
         kit.register(f"sip:bob{number}@example.com", "sip:bob@192.0.2.2:5060")
         (sent,) = kit.request("OPTIONS", f"sip:bob{number}@example.com")
-        found.add(sent.message.call_id)
-    assert (len(found), {each[0] % 4 for each in found}) == (8, {0})
+        owners.add(sent.message.call_id)
+    assert (len(owners), {each[0] % 4 for each in owners}) == (8, {0})
 
 
 @pytest.mark.parametrize(
-    ("statuses", "said"),
+    ("statuses", "result"),
     [
         ((408, 486), (0, 486)),
         ((486, 408), (0, 486)),
@@ -114,20 +114,20 @@ def test_generated_call_id_maps_to_sending_worker(tmp_path):
         ((200, 486), (200, 0)),  # a 2xx completes the request without waiting for the other phone
     ],
 )
-def test_2xx_ranks_highest_and_timeout_lowest(tmp_path, statuses, said):
+def test_2xx_ranks_highest_and_timeout_lowest(tmp_path, statuses, result):
     kit = harness(tmp_path)
-    for place in ("192.0.2.2", "192.0.2.3"):
-        kit.register("sip:bob@example.com", f"sip:bob@{place}:5060")
+    for host in ("192.0.2.2", "192.0.2.3"):
+        kit.register("sip:bob@example.com", f"sip:bob@{host}:5060")
     phones = kit.request("OPTIONS", "sip:bob@example.com")
-    answers = [kit.answer(*each, "Said") for each in zip(phones, statuses, strict=True)]
-    told = [[one.line for one in sent] for sent in answers]
-    assert told == [[f"200 {status} Said"] if status else [] for status in said]
+    outputs = [kit.answer(*each, "Said") for each in zip(phones, statuses, strict=True)]
+    lines = [[one.line for one in sent] for sent in outputs]
+    assert lines == [[f"200 {status} Said"] if status else [] for status in result]
 
 
 def test_unreachable_contact_does_not_override_real_response(tmp_path):
     kit = harness(tmp_path)
-    for place in ("gone.example.net", "192.0.2.3"):
-        kit.register("sip:bob@example.com", f"sip:bob@{place}:5060", source="192.0.2.3:5060")
+    for host in ("gone.example.net", "192.0.2.3"):
+        kit.register("sip:bob@example.com", f"sip:bob@{host}:5060", source="192.0.2.3:5060")
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
     assert kit.answer(sent, 415, "Said")[0].line == "200 415 Said"
 
@@ -143,19 +143,19 @@ def test_two_identical_calls_send_two_distinct_requests(tmp_path):
     sent = harness(tmp_path, f"async def on_request(request):\n{text}").request(
         "OPTIONS", "sip:x@y"
     )
-    asked = [each.message for each in sent if each.message.is_request]
-    names = [(each.call_id, each.branch, each.from_tag) for each in asked]
+    requests = [each.message for each in sent if each.message.is_request]
+    names = [(each.call_id, each.branch, each.from_tag) for each in requests]
     assert [len(set(kind)) for kind in zip(*names, strict=True)] == [2, 2, 2]
 
 
 def test_two_phones_with_same_contact_both_get_request(tmp_path):
     kit, aor = harness(tmp_path), "sip:bob@example.com"
-    places = ["203.0.113.1:4000", "203.0.113.2:4000"]
-    for number, place in enumerate(places):
+    sources = ["203.0.113.1:4000", "203.0.113.2:4000"]
+    for number, source in enumerate(sources):
         phone = {"Contact": f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'}
-        kit.request("REGISTER", "sip:example.com", to=aor, headers=phone, source=place)
+        kit.request("REGISTER", "sip:example.com", to=aor, headers=phone, source=source)
     sent = kit.request("OPTIONS", aor)
-    assert {each.to for each in sent} == {*map(address, places)}
+    assert {each.to for each in sent} == {*map(address, sources)}
     assert len({each.message.branch for each in sent}) == 2
 
 
@@ -210,14 +210,14 @@ def test_retransmitted_trigger_generates_identical_request(tmp_path):
     assert other.message.call_id != before.message.call_id
 
 
-@pytest.mark.parametrize(("timeout", "told_after"), [(5, 5), (40, 32)])
-def test_timeout_yields_408_and_unregistered_user_480(tmp_path, timeout, told_after):
+@pytest.mark.parametrize(("timeout", "fails_after_s"), [(5, 5), (40, 32)])
+def test_timeout_yields_408_and_unregistered_user_480(tmp_path, timeout, fails_after_s):
     kit = harness(tmp_path, POLICY.replace("timeout=5", f"timeout={timeout}"))
     assert kit.request("OPTIONS", "sip:nobody@example.com")[-1].line == "200 480"
     (message,) = kit.request("OPTIONS", "sip:other@198.51.100.7")
     assert str(message) == "198.51.100.7:5060 MESSAGE sip:other@198.51.100.7"
     kit.answer(message, 100, "which says nothing")
-    assert kit.advance(told_after)[-1].line == "200 408"
+    assert kit.advance(fails_after_s)[-1].line == "200 408"
 
 
 def test_user_may_be_addressed_at_server_ip(tmp_path):
@@ -279,8 +279,8 @@ def test_invalid_send_request_arguments_are_rejected(tmp_path, arguments, status
         f"async def on_request(request):\n    request.send_request({arguments})\n"
         "    request.reply(299)\n",
     )
-    (answer,) = kit.request("OPTIONS", "sip:bob@example.com")
-    assert answer.message.status == status
+    (response,) = kit.request("OPTIONS", "sip:bob@example.com")
+    assert response.message.status == status
 
 
 def test_dialog_methods_and_core_headers_are_rejected():
@@ -306,14 +306,16 @@ def test_request_follows_path_of_binding(tmp_path):
 
 
 def test_full_worker_fails_generated_request_with_503(tmp_path):
-    world, came = World(tmp_path, capacity=2), []
+    world, results = World(tmp_path, capacity=2), []
     phone = ScriptedPhone("alice", address("192.0.2.1:5060"))
     world.deliver(phone.request("MESSAGE", "sip:bob@192.0.2.2"), phone.at)
     assert world.layer.is_full()
-    client_request = ClientRequest(world.worker, "OPTIONS", b"x", lambda *parts: b"", came.append)
+    client_request = ClientRequest(
+        world.worker, "OPTIONS", b"x", lambda *parts: b"", results.append
+    )
     before = world.count("sipherd:transactions_refused")
     client_request.send_to(b"sip:192.0.2.9", b"")
-    assert (came, world.collect()) == ([503], [])
+    assert (results, world.collect()) == ([503], [])
     assert world.count("sipherd:transactions_refused") == before + 1
 
 

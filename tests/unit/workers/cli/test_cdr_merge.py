@@ -108,8 +108,8 @@ def test_file_is_read_however_it_was_saved(merge, content):
     ids=range(10),
 )
 def test_damage_is_reported_and_the_rest_is_merged(merge, content, status, count, message):
-    found = merge(content)
-    assert (found[:2], found[2][-2][: len(message)]) == ((status, CDRS[:count]), message)
+    result = merge(content)
+    assert (result[:2], result[2][-2][: len(message)]) == ((status, CDRS[:count]), message)
 
 
 def test_other_encoding_can_be_named(merge):

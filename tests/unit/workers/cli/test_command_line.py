@@ -45,7 +45,7 @@ SECTIONS = sections(SHELL)
 
 
 @pytest.mark.parametrize(
-    ("words", "params"),
+    ("arguments", "params"),
     [
         ([], {}),
         (["location", "alice"], ["location", "alice"]),
@@ -61,8 +61,8 @@ SECTIONS = sections(SHELL)
         (['["a:", "b:"]', "x=1"], [["a:", "b:"], "x=1"]),
     ],
 )
-def test_parse_params(words, params):
-    assert parse_params(words) == params
+def test_parse_params(arguments, params):
+    assert parse_params(arguments) == params
 
 
 def test_client_commands_do_not_import_server_settings():
@@ -110,10 +110,10 @@ class Shell:
 
     def run(self, line: str) -> Iterator[str]:
         line, _, target = line.partition(" > ")
-        line, _, given = line.partition(" < ")
-        if (self.directory / given).is_file():
-            given = (self.directory / given).read_text()
-        self.monkeypatch.setattr("sys.stdin", io.StringIO(f"{given}\n"))
+        line, _, stdin = line.partition(" < ")
+        if (self.directory / stdin).is_file():
+            stdin = (self.directory / stdin).read_text()
+        self.monkeypatch.setattr("sys.stdin", io.StringIO(f"{stdin}\n"))
         status, out, err = run_cli(self.capsys, self.monkeypatch, *line.split())
         if target:
             (self.directory / target).write_text(out)
@@ -128,11 +128,11 @@ class Shell:
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_command_output_matches_transcript(title, text, tmp_path, capsys, monkeypatch, request):
-    found = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text)).strip("\n")
-    found = re.sub(
-        r"\S{40,}$|(?<= = )\S{40,}", "KEY", found.replace(f"{tmp_path}/", "/"), flags=re.M
+    actual = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text)).strip("\n")
+    actual = re.sub(
+        r"\S{40,}$|(?<= = )\S{40,}", "KEY", actual.replace(f"{tmp_path}/", "/"), flags=re.M
     )
-    assert found == recorded(request, SHELL, title, text, found)
+    assert actual == recorded(request, SHELL, title, text, actual)
 
 
 def test_version_option_prints_version_and_directory(capsys, monkeypatch):
@@ -141,7 +141,7 @@ def test_version_option_prints_version_and_directory(capsys, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         (),
         ("db",),
@@ -156,36 +156,38 @@ def test_version_option_prints_version_and_directory(capsys, monkeypatch):
         ("ctl", "-c"),
     ],
 )
-def test_invalid_arguments_exit_with_status_2(words, capsys, monkeypatch):
-    status, out, err = run_cli(capsys, monkeypatch, *words)
+def test_invalid_arguments_exit_with_status_2(arguments, capsys, monkeypatch):
+    status, out, err = run_cli(capsys, monkeypatch, *arguments)
     assert (status, out) == (2, "")
     assert err
 
 
 @pytest.mark.parametrize(
-    ("words", "method", "params"),
+    ("arguments", "method", "params"),
     [
         (("rl_set_pid", "-0.1", "-x", "2"), "rl_set_pid", ["-0.1", "-x", "2"]),
         (("--", "a", "--config", "--", "-c"), "a", ["--config", "--", "-c"]),
         (("help", "--any=3", "ps"), "help", ["--any=3", "ps"]),
     ],
 )
-def test_ctl_parameters_may_look_like_options(words, method, params, monkeypatch, capsys):
-    asked = []
-    monkeypatch.setattr("workers.cli.quick_commands.ctl", lambda *given: asked.append(given) or 0)
-    assert run_cli(capsys, monkeypatch, "ctl", "--config=s.toml", *words)[0] == 0
-    assert asked == [(Path("s.toml"), method, params)]
+def test_ctl_parameters_may_look_like_options(arguments, method, params, monkeypatch, capsys):
+    calls = []
+    monkeypatch.setattr("workers.cli.quick_commands.ctl", lambda *args: calls.append(args) or 0)
+    assert run_cli(capsys, monkeypatch, "ctl", "--config=s.toml", *arguments)[0] == 0
+    assert calls == [(Path("s.toml"), method, params)]
 
 
 def test_ctl_help_works_without_server(tmp_path, capsys, monkeypatch):
-    def said(*words: str) -> dict[str, str]:
-        status, out, err = run_cli(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "no"), *words)
+    def ctl_help(*arguments: str) -> dict[str, str]:
+        status, out, err = run_cli(
+            capsys, monkeypatch, "ctl", "-c", str(tmp_path / "no"), *arguments
+        )
         assert (status, err) == (0, "")
         return json.loads(out)
 
-    assert said("help")["ps"] == "List the processes of this node."
-    assert said("help", "dialog:end_dlg") == said("help", "mi_cmd=dlg_end_dlg")
-    assert "Unexpected exceptions" in said("help", "statistics")["sipherd:internal_errors"]
+    assert ctl_help("help")["ps"] == "List the processes of this node."
+    assert ctl_help("help", "dialog:end_dlg") == ctl_help("help", "mi_cmd=dlg_end_dlg")
+    assert "Unexpected exceptions" in ctl_help("help", "statistics")["sipherd:internal_errors"]
     assert run_cli(capsys, monkeypatch, "ctl", "help", "ps", "nope")[0] == ExitStatus.FAILED
 
 
@@ -208,36 +210,36 @@ DUMP = {"Domains": [{"AORs": [{"AOR": "a", "Contacts": [PHONE]}]}]}
 
 @pytest.mark.parametrize(("columns", "width"), [(70, 70), (0, 80)])
 def test_ctl_output_fits_terminal_width(columns, width, tmp_path, capsys, monkeypatch):
-    def said(method: str, **answer: Any) -> Any:
+    def ctl_output(method: str, **answer: Any) -> Any:
         monkeypatch.setattr("workers.control.client.send_command", lambda *_: answer)
         return run_cli(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "s.toml"), method)
 
     (tmp_path / "s.toml").touch()
     monkeypatch.setattr(os, "isatty", lambda fd: fd == 2)
     error = {"message": "Not found.", "data": "Ask anew."}
-    assert said("ps", error=error) == (1, "", "sipherd: Not found. Ask anew.\n")
-    assert said("ps", error={"message": "No advice"})[2].strip() == "sipherd: No advice."
+    assert ctl_output("ps", error=error) == (1, "", "sipherd: Not found. Ask anew.\n")
+    assert ctl_output("ps", error={"message": "No advice"})[2].strip() == "sipherd: No advice."
     monkeypatch.setattr(os, "isatty", lambda fd: fd == 1)
     monkeypatch.setattr(os, "get_terminal_size", lambda _: os.terminal_size((columns, 24)))
-    assert said("version", result={"Server": "x"}) == (0, "Server  x\n", "")
+    assert ctl_output("version", result={"Server": "x"}) == (0, "Server  x\n", "")
     listed = {"there": 1, "Phones": [PHONE]}
     for method, result in (("ul_dump", DUMP), ("usrloc:dump", DUMP), ("phone_list", listed)):
-        last = said(method, result=result)[1].splitlines()[-1]
+        last = ctl_output(method, result=result)[1].splitlines()[-1]
         assert (len(last), last[-2:]) == (width, "..")
-    assert width - 9 < max(map(len, said("help")[1].splitlines())) <= width
+    assert width - 9 < max(map(len, ctl_output("help")[1].splitlines())) <= width
 
 
-@pytest.mark.parametrize(("encoding", "shown"), [("utf-8", "ë"), ("ascii", "\\u00eb")])
+@pytest.mark.parametrize(("encoding", "printed"), [("utf-8", "ë"), ("ascii", "\\u00eb")])
 def test_json_output_escapes_only_what_encoding_requires(
-    encoding, shown, tmp_path, capsys, monkeypatch
+    encoding, printed, tmp_path, capsys, monkeypatch
 ):
     (tmp_path / "s.toml").touch()
-    answers = [{"result": ["ë\x9b"]}, {"error": {"message": "ë\x9b"}}]
-    monkeypatch.setattr("workers.control.client.send_command", lambda *_: answers.pop())
+    responses = [{"result": ["ë\x9b"]}, {"error": {"message": "ë\x9b"}}]
+    monkeypatch.setattr("workers.control.client.send_command", lambda *_: responses.pop())
     with redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as out:
         assert [quick_commands.ctl(tmp_path / "s.toml", "ps", []) for _ in "12"] == [1, 0]
-    assert out.detach().getvalue().decode() == f'[\n  "{shown}\\u009b"\n]\n'
-    assert capsys.readouterr().err == f'{{"error": {{"message": "{shown}\\u009b"}}}}\n'
+    assert out.detach().getvalue().decode() == f'[\n  "{printed}\\u009b"\n]\n'
+    assert capsys.readouterr().err == f'{{"error": {{"message": "{printed}\\u009b"}}}}\n'
 
 
 @pytest.mark.parametrize(
@@ -270,7 +272,7 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("words", "about"),
+    ("arguments", "description"),
     [
         ((), "Generate a key pair for [cluster]."),
         (("db",), "Create missing tables in each database of [storage] urls."),
@@ -278,14 +280,14 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
         (("keygen",), "Generate a key pair for [cluster]."),
     ],
 )
-def test_help_keeps_bracketed_section_names(words, about, capsys, monkeypatch):
+def test_help_keeps_bracketed_section_names(arguments, description, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
-    out = run_cli(capsys, monkeypatch, *words, "--help")[1]
-    assert about in out
-    assert ("If the file" in out) == ("keygen" in words), (
+    out = run_cli(capsys, monkeypatch, *arguments, "--help")[1]
+    assert description in out
+    assert ("If the file" in out) == ("keygen" in arguments), (
         "a command list shows only the first sentence of each"
     )
-    assert ("key=value" in out) == ("ctl" in words), "also at the end of a paragraph"
+    assert ("key=value" in out) == ("ctl" in arguments), "also at the end of a paragraph"
 
 
 def test_broken_pipe_on_stdout_is_silent(monkeypatch):
@@ -303,8 +305,8 @@ def test_health_watch_prints_a_line_per_change(tmp_path, capsys, monkeypatch):
 
     (file := tmp_path / "s.toml").touch()
     monkeypatch.setattr("time.sleep", sleep)
-    said = f"1 not serving: no server is running in {tmp_path}/var\n"
-    assert run_cli(capsys, monkeypatch, "health", "--watch", "-c", str(file)) == (130, said, "")
+    expected = f"1 not serving: no server is running in {tmp_path}/var\n"
+    assert run_cli(capsys, monkeypatch, "health", "--watch", "-c", str(file)) == (130, expected, "")
 
 
 @pytest.mark.parametrize("status", HealthStatus)
@@ -357,9 +359,9 @@ $ sqlite3 a.db INSERT INTO dialplan (dpid, match_op, match_exp) VALUES (7, 1, '(
 b.toml: storage.urls = ["redis://127.0.0.1", "sqlite:///a.db"]
 $ sipherd db users -c b.toml
 $ sipherd db check -c b.toml"""
-    found = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text))
-    assert "0: nothing to do.\n  database 1: nothing to do.\n  database 1: dialplan 1 is" in found
-    assert "db users -c b.toml\n$" in found
+    actual = "\n".join(Shell(tmp_path, capsys, monkeypatch).play(text))
+    assert "0: nothing to do.\n  database 1: nothing to do.\n  database 1: dialplan 1 is" in actual
+    assert "db users -c b.toml\n$" in actual
 
 
 def test_password_prompt_repeats_until_entries_match(monkeypatch, capsys):
@@ -373,22 +375,22 @@ def test_password_prompt_repeats_until_entries_match(monkeypatch, capsys):
 
 @pytest.mark.parametrize("errors", ["strict", "surrogateescape"])  # the latter in the C locale
 def test_piped_password_is_first_line_unstripped_in_utf_8(errors, monkeypatch):
-    def asked(given: bytes) -> str:
-        piped = io.TextIOWrapper(io.BytesIO(given), "utf-8", errors, newline="\n")
+    def read_password(stdin: bytes) -> str:
+        piped = io.TextIOWrapper(io.BytesIO(stdin), "utf-8", errors, newline="\n")
         monkeypatch.setattr("sys.stdin", piped)
         return command_line._read_password()
 
-    assert asked(b" a b \r\nmore\n") == " a b "
+    assert read_password(b" a b \r\nmore\n") == " a b "
     with pytest.raises(SipherdError, match="not valid UTF-8"):
-        asked(b"Zo\xeb\n")
+        read_password(b"Zo\xeb\n")
 
 
 @pytest.mark.parametrize(
-    ("key", "status", "said"),
+    ("key", "status", "expected"),
     [(KeyboardInterrupt, 130, ""), (EOFError, 1, "sipherd: no password was given.\n")],
 )
 def test_aborted_password_prompt_prints_no_traceback(
-    key, status, said, tmp_path, capsys, monkeypatch
+    key, status, expected, tmp_path, capsys, monkeypatch
 ):
     def press() -> str:
         raise key
@@ -399,12 +401,12 @@ def test_aborted_password_prompt_prints_no_traceback(
     assert run_cli(capsys, monkeypatch, "db", "add-user", "a", "-c", str(file)) == (
         status,
         "",
-        said,
+        expected,
     )
 
 
 @pytest.mark.parametrize(
-    ("error", "said"),
+    ("error", "expected"),
     [
         (OSError(24, "Too many open files", "/etc/x"), "sipherd: /etc/x: Too many open files.\n"),
         (OSError(12, "Cannot allocate memory"), "sipherd: the system: Cannot allocate memory.\n"),
@@ -421,12 +423,12 @@ def test_aborted_password_prompt_prints_no_traceback(
         ),
     ],
 )
-def test_os_error_is_printed_as_readable_message(error, said, capsys, monkeypatch):
+def test_os_error_is_printed_as_readable_message(error, expected, capsys, monkeypatch):
     def load(path: Path) -> Any:
         raise error
 
     monkeypatch.setattr("workers.settings.file.load_config", load)
-    assert run_cli(capsys, monkeypatch, "check", "-c", "s.toml") == (1, "", said)
+    assert run_cli(capsys, monkeypatch, "check", "-c", "s.toml") == (1, "", expected)
 
 
 @pytest.mark.parametrize(
@@ -470,11 +472,11 @@ def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeyp
     assert out.endswith("; in use.\n")
     table.close(True)
     DialogTable.create(str(tmp_path / "dialogs.table"), 100).close(True)
-    said = {"location": "2 users, 3 contacts, 2 removed users, ", "dialogs": "0 records"}
-    for name, figures in said.items():
+    expected = {"location": "2 users, 3 contacts, 2 removed users, ", "dialogs": "0 records"}
+    for name, summary in expected.items():
         path = str(tmp_path / f"{name}.table")
         status, out, _ = run_cli(capsys, monkeypatch, "table", "check", path)
-        assert (status, out.startswith(f"{path}: no errors; {figures}")) == (0, True)
+        assert (status, out.startswith(f"{path}: no errors; {summary}")) == (0, True)
         assert "in use" not in out
     file = tmp_path / "location.table"
     file.write_bytes(file.read_bytes().replace(b"payload", b"payloda"))

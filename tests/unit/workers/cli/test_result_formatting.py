@@ -52,9 +52,9 @@ def test_result_is_formatted_as_lines_and_columns(result, lines):
 
 
 def test_dump_has_one_line_per_contact():
-    there = {"Contact": "sip:a@example.com@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
-    behind = {**there, "Received": "sip:192.0.2.1:1024"}
-    phones = [{"AOR": "alice", "Contacts": [there, behind]}, {"AOR": "bob"}]
+    contact = {"Contact": "sip:a@example.com@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
+    behind = {**contact, "Received": "sip:192.0.2.1:1024"}
+    phones = [{"AOR": "alice", "Contacts": [contact, behind]}, {"AOR": "bob"}]
     rows = flatten_ul_dump({"Domains": [{"AORs": [phone]} for phone in phones]})
     assert [row.get("Contact") for row in rows] == ["10.0.0.1", "192.0.2.1:1024", None]
     assert [row["AOR"] for row in rows] == ["alice", "alice", "bob"]
@@ -86,9 +86,9 @@ CONTROL_CHARACTERS = "\x1b[2J\x7f\x9b2J\u202e\u2028\U000e0001"
 
 
 def test_json_escapes_control_characters_without_changing_value():
-    said = {"agent": CONTROL_CHARACTERS, "name": "Zoë \N{BLACK TELEPHONE}"}
-    written = terminal_safe_json(json.dumps(said, ensure_ascii=False, indent=2).encode())
-    assert json.loads(written) == said
+    result = {"agent": CONTROL_CHARACTERS, "name": "Zoë \N{BLACK TELEPHONE}"}
+    written = terminal_safe_json(json.dumps(result, ensure_ascii=False, indent=2).encode())
+    assert json.loads(written) == result
     assert written.decode().replace("\n", "").isprintable()
     assert "Zoë \N{BLACK TELEPHONE}" in written.decode()
     assert terminal_safe_json(b'"\x7f"') == b'"\\u007f"'

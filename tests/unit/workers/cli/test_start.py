@@ -72,18 +72,20 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
         except (SipherdError, ImportError) as error:
             print(error, flush=True)
 
-    def said(*given: Any) -> str:
-        assert run(partial(trial, *given)) == 0
+    def output(*arguments: Any) -> str:
+        assert run(partial(trial, *arguments)) == 0
         assert sorted(before.directory.iterdir()) == files
         return capfd.readouterr().out
 
     files = sorted(before.directory.iterdir())
     (left / "of one that was killed").mkdir(parents=True)
-    assert said(REPLYING_POLICY) == f'{{"version":"{VERSION}"}}\n'
-    assert "is never awaited" in said("async def on_request(request): request.authorize()")
-    assert "self_test" in said(REPLYING_POLICY + "def self_test(): 1 / 0")
-    assert "this version has no " in said(REPLYING_POLICY, lambda kinds: kinds[1:])
-    assert "workers.none" in said(REPLYING_POLICY, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
+    assert output(REPLYING_POLICY) == f'{{"version":"{VERSION}"}}\n'
+    assert "is never awaited" in output("async def on_request(request): request.authorize()")
+    assert "self_test" in output(REPLYING_POLICY + "def self_test(): 1 / 0")
+    assert "this version has no " in output(REPLYING_POLICY, lambda kinds: kinds[1:])
+    assert "workers.none" in output(
+        REPLYING_POLICY, lambda kinds: [*kinds, ChildSpec("a", "workers.none")]
+    )
 
 
 @pytest.mark.parametrize("is_reload_pending", [False, True])
@@ -96,35 +98,37 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
             False,
         )
         assert (gc.isenabled(), gc.get_freeze_count() > 0, steps) == (True, True, ["ahead"])
-        found: deque[int] = deque()
+        events: deque[int] = deque()
         os.write(resources.log_output.pipe.fds[1], b"a line of a child\n")
-        system.wait(0, found)
-        assert list(found) == [signal.SIGHUP] * is_reload_pending
+        system.wait(0, events)
+        assert list(events) == [signal.SIGHUP] * is_reload_pending
         os.write(resources.readiness_pipe[1], bytes(4))
         signal.alarm(60)
-        system.wait(None, found)  # a child's readiness report wakes it
+        system.wait(None, events)  # a child's readiness report wakes it
         return SimpleNamespace(run=lambda: 7)
 
     def take_over() -> None:
         start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")
         gc.unfreeze(), gc.disable()
-        assert start.serve(before.config, hand_over(before, is_reload_pending=is_reload_pending)) == 7
+        assert (
+            start.serve(before.config, hand_over(before, is_reload_pending=is_reload_pending)) == 7
+        )
 
     steps: list[str] = []
     assert run(take_over) == 0
-    said = capfd.readouterr().err
-    assert f"took over version={VERSION} children={len(before.state.children)}\n" in said
-    assert "a line of a child\n" in said
+    stderr = capfd.readouterr().err
+    assert f"took over version={VERSION} children={len(before.state.children)}\n" in stderr
+    assert "a line of a child\n" in stderr
 
 
 def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
-        back = upgrade_state.read_upgrade_state(variables)
+        returned_state = upgrade_state.read_upgrade_state(variables)
         assert (program, variables["NOTIFY_SOCKET"]) == (
-            back.restored_program.command.executable,
+            returned_state.restored_program.command.executable,
             manager,
         )
-        assert back.rollback_reason.startswith(f"version {VERSION}: this version has no")
+        assert returned_state.rollback_reason.startswith(f"version {VERSION}: this version has no")
         sys.exit()
 
     def take_over() -> None:
@@ -157,15 +161,15 @@ def test_rollback_uses_previous_config_regardless_of_file(before):
     assert run(go_on) == 0
 
 
-@pytest.mark.parametrize("by", ["nobody", "the file", "the environment", "being compiled"])
-def test_plain_sources_require_opt_in(by, monkeypatch):
-    monkeypatch.setattr(start, "is_compiled", lambda: by == "being compiled")
+@pytest.mark.parametrize("enabled_by", ["nobody", "the file", "the environment", "being compiled"])
+def test_plain_sources_require_opt_in(enabled_by, monkeypatch):
+    monkeypatch.setattr(start, "is_compiled", lambda: enabled_by == "being compiled")
     monkeypatch.setattr(start, "serve", lambda config, specs: 0)
     monkeypatch.setattr(
-        os, "environ", {PURE_PYTHON_ENV_VAR: "1"} if by == "the environment" else {}
+        os, "environ", {PURE_PYTHON_ENV_VAR: "1"} if enabled_by == "the environment" else {}
     )
-    config = Config.model_validate({"workers": {"pure": by == "the file"}})
-    if by == "nobody":
+    config = Config.model_validate({"workers": {"pure": enabled_by == "the file"}})
+    if enabled_by == "nobody":
         with pytest.raises(SipherdError, match="compiled modules are missing"):
             start.start_server(config)
     else:
@@ -173,15 +177,15 @@ def test_plain_sources_require_opt_in(by, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("file", "what"), [(None, "system error"), ("/a.log", "/a.log cannot be used")]
+    ("file", "error"), [(None, "system error"), ("/a.log", "/a.log cannot be used")]
 )
-def test_os_error_at_startup_gives_readable_message(config, file, what):
+def test_os_error_at_startup_gives_readable_message(config, file, error):
     def refuse(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files", file)
 
     def begin() -> None:
         start.LogOutput.open = refuse
-        with pytest.raises(SipherdError, match=rf"^{what}: Too many open files\.$"):
+        with pytest.raises(SipherdError, match=rf"^{error}: Too many open files\.$"):
             start.serve(config, [])
 
     assert run(begin) == 0

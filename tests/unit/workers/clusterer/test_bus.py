@@ -126,9 +126,9 @@ def deliver(
 ) -> bytes:
     """Send `data` once connected, and return the first frame that the peer receives."""
     wait_for(lambda: one.send(node, channel, data), one, two)
-    found: list[bytes] = []
-    wait_for(lambda: found.extend(received_frames(two)) or found, one, two)
-    return found[0]
+    frames: list[bytes] = []
+    wait_for(lambda: frames.extend(received_frames(two)) or frames, one, two)
+    return frames[0]
 
 
 def test_close_lingers_to_flush_last_frames(plain: Nodes, monkeypatch) -> None:
@@ -202,8 +202,8 @@ def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
     plain.connect_all(one, 2)
     dealer = one._dealer_sockets[2, HEARTBEAT_CHANNEL]
     for each in (dealer, one._router_sockets[DATA_CHANNEL]):
-        asks = each.tcp_keepalive_idle, each.tcp_keepalive_intvl, each.tcp_keepalive_cnt
-        assert (each.tcp_keepalive, *asks) == (1, 10, 3, 3)
+        keepalive = each.tcp_keepalive_idle, each.tcp_keepalive_intvl, each.tcp_keepalive_cnt
+        assert (each.tcp_keepalive, *keepalive) == (1, 10, 3, 3)
         assert (each.tcp_maxrt, each.handshake_ivl) == (3_000, 3_000)
         assert (each.maxmsgsize, each.ipv6) == (bounds.MAX_CLUSTER_FRAME_BYTES, 1)
     tries = dealer.connect_timeout, dealer.reconnect_ivl, dealer.reconnect_ivl_max
@@ -241,19 +241,19 @@ def test_frames_from_restarted_node_are_received(nodes: Nodes, is_missed: bool) 
         nodes.urls[1] = Endpoint("127.0.0.1", free_port())
     again = nodes.open(1)
     nodes.connect_all(again, 2)
-    two, anew = nodes.opened[-2], frame(1, b"anew")
-    wait_for(lambda: again.send(2, DATA_CHANNEL, anew), again, two)
-    assert wait_for(lambda: received_frames(two), again, two, timeout_s=10) == [anew]
+    two, new_frame = nodes.opened[-2], frame(1, b"anew")
+    wait_for(lambda: again.send(2, DATA_CHANNEL, new_frame), again, two)
+    assert wait_for(lambda: received_frames(two), again, two, timeout_s=10) == [new_frame]
 
 
 def test_nothing_goes_to_a_node_without_a_key(secured: Nodes) -> None:
     one, two = secured.open(1), secured.open(2)
-    stranger = ClusterBus(3, secured.urls[3], None)
-    secured.opened.append(stranger)
-    stranger.set_peers({1: secured.urls[1]}, {})
+    unknown_node = ClusterBus(3, secured.urls[3], None)
+    secured.opened.append(unknown_node)
+    unknown_node.set_peers({1: secured.urls[1]}, {})
     one.set_peers({2: secured.urls[2], 3: secured.urls[3]}, {2: secured.public[2]})
     secured.connect_all(two, 1)
-    wait_for(lambda: one.send(2, DATA_CHANNEL, frame(1)), one, two, stranger)
+    wait_for(lambda: one.send(2, DATA_CHANNEL, frame(1)), one, two, unknown_node)
     assert not one.send(3, DATA_CHANNEL, frame(1))
 
 
@@ -267,17 +267,17 @@ def test_peer_with_wrong_key_is_not_trusted(secured: Nodes) -> None:
 
 def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     one, two = nodes.pair()
-    stranger = nodes.open(3)  # in secure mode it has a valid key pair
-    nodes.connect_all(stranger, 1, 2)
-    wait_for(lambda: len(stranger._peers_rejecting_our_auth) == 2, stranger, one, two)
+    unknown_node = nodes.open(3)  # in secure mode it has a valid key pair
+    nodes.connect_all(unknown_node, 1, 2)
+    wait_for(lambda: len(unknown_node._peers_rejecting_our_auth) == 2, unknown_node, one, two)
     wait_for(lambda: two.counters["refused_connections"], two)
-    assert stranger.drain_peers_rejecting_our_auth() == {1, 2}
+    assert unknown_node.drain_peers_rejecting_our_auth() == {1, 2}
     assert {*two.drain_rejected_addresses()} == {"127.0.0.3"}
-    assert (stranger.drain_peers_rejecting_our_auth(), two.drain_rejected_addresses()) == (
+    assert (unknown_node.drain_peers_rejecting_our_auth(), two.drain_rejected_addresses()) == (
         set(),
         [],
     ), "each rejection is reported once"
-    assert not stranger.send(2, DATA_CHANNEL, frame(1))
+    assert not unknown_node.send(2, DATA_CHANNEL, frame(1))
     assert received_frames(two) == []
 
 
@@ -336,9 +336,9 @@ def intruder(nodes: Nodes, host: str) -> socket.socket:
     return raw
 
 
-def read_from(raw: socket.socket, said: bytearray) -> None:
+def read_from(raw: socket.socket, received: bytearray) -> None:
     with suppress(TimeoutError):
-        said += raw.recv(4_096)
+        received += raw.recv(4_096)
 
 
 @pytest.mark.parametrize(
@@ -376,10 +376,12 @@ def test_malformed_frames_are_counted(plain: Nodes) -> None:
     with intruder(plain, "127.0.0.1") as raw:
         raw.sendall(GREETING + READY)
         raw.settimeout(0.01)
-        said = bytearray()
-        wait_for(lambda: READY_BACK in said or read_from(raw, said), two)
+        received = bytearray()
+        wait_for(lambda: READY_BACK in received or read_from(raw, received), two)
         raw.sendall(b"\x00\x05hello" + b"\x01\x02hi\x00\x2d" + frame(1))
-        assert wait_for(lambda: received_frames(two) or two.counters["bad_frames"] == 2, two) is True
+        assert (
+            wait_for(lambda: received_frames(two) or two.counters["bad_frames"] == 2, two) is True
+        )
 
 
 def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
@@ -419,16 +421,16 @@ def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
 
 
 def test_poller_blocks_until_timeout() -> None:
-    poller, rung = ZmqEpollPoller(), os.eventfd(1)
-    poller.register(rung)
-    assert poller.poll(0) == {rung}
-    poller.unregister(rung)
-    poller.register(rung, select.EPOLLIN | select.EPOLLET)
-    assert poller.poll(0) == {rung}, "edge-triggered: reported once, although it is not read"
-    began = time.monotonic()
+    poller, eventfd = ZmqEpollPoller(), os.eventfd(1)
+    poller.register(eventfd)
+    assert poller.poll(0) == {eventfd}
+    poller.unregister(eventfd)
+    poller.register(eventfd, select.EPOLLIN | select.EPOLLET)
+    assert poller.poll(0) == {eventfd}, "edge-triggered: reported once, although it is not read"
+    started_at = time.monotonic()
     assert poller.poll(20) == set()
-    os.close(rung)
-    assert time.monotonic() - began >= 0.02
+    os.close(eventfd)
+    assert time.monotonic() - started_at >= 0.02
 
 
 def test_address_in_use_raises_readable_error(plain: Nodes) -> None:
@@ -453,13 +455,13 @@ def test_malformed_admission_requests_are_ignored(request_: list[bytes]) -> None
     assert admission.handle_zap_request(request_) == ([], "")
 
 
-@pytest.mark.parametrize("shown", [[b"NULL"], [b"CURVE", z85.decode(b"x" * 40)]])
-def test_shared_key_or_address_identifies_all_its_nodes(shown) -> None:
-    admission = ZapAuthenticator(uses_curve=len(shown) > 1)
+@pytest.mark.parametrize("credentials", [[b"NULL"], [b"CURVE", z85.decode(b"x" * 40)]])
+def test_shared_key_or_address_identifies_all_its_nodes(credentials) -> None:
+    admission = ZapAuthenticator(uses_curve=len(credentials) > 1)
     urls = {2: Endpoint("127.0.0.1", 1), 3: Endpoint("127.0.0.1", 3)}
     admission.set_peers(urls, dict.fromkeys(urls, "x" * 40))
     reply, refused = admission.handle_zap_request(
-        [b"id", b"", b"1.0", b"1", b"", b"::ffff:127.0.0.1", b"", *shown]
+        [b"id", b"", b"1.0", b"1", b"", b"::ffff:127.0.0.1", b"", *credentials]
     )
     assert (reply[4], refused) == (b"200", "")
     assert admission.node_ids_for_user(reply[6]) == {2, 3}
@@ -468,8 +470,8 @@ def test_shared_key_or_address_identifies_all_its_nodes(shown) -> None:
 def test_plain_mechanism_is_rejected_in_insecure_mode() -> None:
     admission = ZapAuthenticator(uses_curve=False)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
-    asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", b"PLAIN", b"user", b"password"]
-    assert admission.handle_zap_request(asked)[1] == "127.0.0.1"
+    request = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", b"PLAIN", b"user", b"password"]
+    assert admission.handle_zap_request(request)[1] == "127.0.0.1"
 
 
 def test_a_key_is_never_overwritten(tmp_path) -> None:
@@ -484,8 +486,8 @@ def test_wrong_key_or_mechanism_is_rejected() -> None:
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {2: "x" * 40})
     key = z85.decode(b"x" * 40)
     others = [b"CURVE", key[1:]], [b"CURVE", key, key], [b"CURVE", bytes(32)]
-    for shown in (*others, [b"PLAIN", key], [b"NULL", b""]):
-        asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", *shown]
-        reply, refused = admission.handle_zap_request(asked)
+    for credentials in (*others, [b"PLAIN", key], [b"NULL", b""]):
+        request = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", *credentials]
+        reply, refused = admission.handle_zap_request(request)
         assert reply == [b"id", b"", b"1.0", b"1", b"400", b"not on the list", b"", b""]
         assert refused == "127.0.0.1"

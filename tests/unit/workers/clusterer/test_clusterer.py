@@ -89,7 +89,7 @@ def clusterer(child: Any) -> Clusterer:
 
 
 @pytest.mark.parametrize(
-    ("to", "reached", "told"),
+    ("to", "reachable", "recipients"),
     [
         (0, (2, 3), [2, 3]),
         (0, (3,), [3]),
@@ -99,11 +99,11 @@ def clusterer(child: Any) -> Clusterer:
         (0x102, (2,), []),
     ],
 )
-def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
-    clusterer.set_reachable(*reached, next_hop=reached[0])
+def test_rows_are_sent_once_to_each_recipient(to, reachable, recipients, clusterer):
+    clusterer.set_reachable(*reachable, next_hop=reachable[0])
     message = bytes((InternalMessage.PROVISIONED_ROWS,)) + to.to_bytes(2, "little") + b"rows"
     assert clusterer.provisioning_relay.send(message)
-    assert clusterer.sent(FrameKind.PROVISIONED_ROWS) == [(node, b"rows") for node in told]
+    assert clusterer.sent(FrameKind.PROVISIONED_ROWS) == [(node, b"rows") for node in recipients]
 
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
@@ -190,12 +190,13 @@ STATISTIC_BY_COUNTER = (  # tallies of the bus and of each cluster, as name or n
 def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
     report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
-        (each.outbox.counters, STATISTIC_BY_COUNTER[1]) for each in clusterer.topology.clusters.values()
+        (each.outbox.counters, STATISTIC_BY_COUNTER[1])
+        for each in clusterer.topology.clusters.values()
     ]
     for now, more in enumerate((2, 0, 1)):
-        for tallies, words in ((clusterer.bus.counters, STATISTIC_BY_COUNTER[0]), *of_clusters):
-            for number, names in enumerate((word.split("=") for word in words.split()), 1):
-                tallies[names[0]] += more * number
+        for counts, mapping in ((clusterer.bus.counters, STATISTIC_BY_COUNTER[0]), *of_clusters):
+            for number, names in enumerate((word.split("=") for word in mapping.split()), 1):
+                counts[names[0]] += more * number
                 sums[ids.COLUMN_BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
         report.tick(now, WALL)
         assert {each: child.tables.process_table.counter_total(each) for each in sums} == sums
@@ -223,18 +224,18 @@ def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     report = ClusterStatusReporter(clusterer.topology, {})
     clusterer.rejected_addresses = ["192.0.2.9", "192.0.2.8"]
     clusterer.bus.drain_peers_rejecting_our_auth = lambda: {3}
-    told = []
+    logged = []
     for now in (0, 2_000, REPEATED_WARNING_INTERVAL_MS - 1, REPEATED_WARNING_INTERVAL_MS):
         report.tick(500_000 + now, WALL)
-        told.append(sum("cluster connection rejected" in line for line in lines))
-    assert told == [2, 2, 2, 4]
+        logged.append(sum("cluster connection rejected" in line for line in lines))
+    assert logged == [2, 2, 2, 4]
     assert sum("cluster connection rejected source=192.0.2.8" in line for line in lines) == 2
     assert sum("this node is refused by=3" in line for line in lines) == 2
 
 
 def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, lines):
-    for answers in ({"1": ""}, {"2": "x" * CLUSTER_STATUS_BYTES}):
-        ClusterStatusReporter(clusterer.topology, answers).tick(0, WALL + 5)
+    for results in ({"1": ""}, {"2": "x" * CLUSTER_STATUS_BYTES}):
+        ClusterStatusReporter(clusterer.topology, results).tick(0, WALL + 5)
         page = orjson.loads(child.tables.cluster_status.read())
         assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
     assert page["clusters"][0]["tags"] == [{"Tag": "vip", "Cluster": 1, "State": "backup"}]
@@ -242,9 +243,9 @@ def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, l
     assert 'cluster status too large reason="a page holds at most' in lines[-1]
 
 
-@pytest.mark.parametrize("wanted", [False, True])
-def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
-    given = {"anycast": wanted, "provisioned": ("domain",) * wanted}
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, child):
+    given = {"anycast": is_enabled, "provisioned": ("domain",) * is_enabled}
     settings = child.config.cluster.model_copy(update=given)
     child.config = child.config.model_copy(update={"cluster": settings})
     child.change_reader_eventfds = [child.wakeup_fd] * 4
@@ -256,16 +257,16 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
         FrameKind.HISTORY_EVENT,
     ):
         cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
-    assert cluster.outbox.counters["unknown_frames"] == (0 if wanted else 2)
-    asked = [
+    assert cluster.outbox.counters["unknown_frames"] == (0 if is_enabled else 2)
+    query_ids = [
         decode_storage_query(data).query_id
         for *_, data in child.tables.storage_queries.pop_batch(9)
     ]
-    assert asked == [2] * wanted, "the original sender, whichever node relayed them"
+    assert query_ids == [2] * is_enabled, "the original sender, whichever node relayed them"
 
 
 @pytest.mark.parametrize(
-    ("name", "arguments", "refusal"),
+    ("name", "arguments", "error"),
     [
         ("set_status", {"cluster": 3, "node": 2, "status": False}, "Cluster not found"),
         ("set_status", {"cluster": 1, "node": 3, "status": False}, "Node not found"),
@@ -281,8 +282,8 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
          "No cluster of this node replicates this data: see [cluster] contents"),
     ],
 )  # fmt: skip
-def test_invalid_command_changes_nothing(name, arguments, refusal, clusterer):
-    assert clusterer.run_command(name, **arguments) == refusal
+def test_invalid_command_changes_nothing(name, arguments, error, clusterer):
+    assert clusterer.run_command(name, **arguments) == error
     assert clusterer.topology.saved_state.persistent_commands == []
     assert clusterer.peers == [{2, 3}]
 
@@ -332,9 +333,10 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     one = clusterer.topology.clusters[1]
     if is_later:  # some tables were added after the first version
         one.settings = replace(one.settings, tables=(), optional_tables=one.settings.tables)
-    said = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
+    attributes = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
     clusterer.topology.nodes = [
-        each._replace(**said) if each.node_id == 2 else each for each in clusterer.topology.nodes
+        each._replace(**attributes) if each.node_id == 2 else each
+        for each in clusterer.topology.nodes
     ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
     assert clusterer.run_command("set_status", **off) == ""
@@ -346,17 +348,17 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
         assert clusterer.run_command("set_cap_status", **off) == ""
     assert clusterer.run_command("synchronize", table=LOCATION) == "No other node can be reached"
     clusterer.set_reachable(2)
-    following = one.link_by_peer[2].receiver
-    following.state, clusterer.topology.last_tick_at = LinkState.FOLLOWING, 77
+    receiver = one.link_by_peer[2].receiver
+    receiver.state, clusterer.topology.last_tick_at = LinkState.FOLLOWING, 77
     assert clusterer.run_command("synchronize", table=LOCATION) == ""
-    assert (following.state, following.next_resync_at) == (LinkState.CATCHING_UP, 77)
+    assert (receiver.state, receiver.next_resync_at) == (LinkState.CATCHING_UP, 77)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
     commands = CommandRegistry(child)
     more = {"db_id": -1, "description": "none", "sip_addr": "none"}
     two, three = (
         {"node_id": node, "url": f"tcp://127.0.0.{node}:5555", **more, **state}
         for node, state in (
-            (2, {"link_state": "Up", "state": "enabled", "next_hop": "2", **said}),
+            (2, {"link_state": "Up", "state": "enabled", "next_hop": "2", **attributes}),
             (3, {"link_state": "Down", "state": "disabled", "next_hop": "none"}),
         )
     )
@@ -364,13 +366,13 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
         {"cluster_id": 1, "Nodes": [two]},
         {"cluster_id": 2, "Nodes": [two, three]},
     ]
-    shown = [
+    capabilities = [
         {each["name"]: each["enabled"] for each in cluster["Capabilities"]}
         for cluster in commands.call("clusterer_list_cap", {})["Clusters"]
     ]
-    assert shown[0].pop("usrloc-contact-repl") == "no"
-    assert {*shown[0].values()} == {"yes"}
-    assert shown[1] == {OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]: "no"}
+    assert capabilities[0].pop("usrloc-contact-repl") == "no"
+    assert {*capabilities[0].values()} == {"yes"}
+    assert capabilities[1] == {OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT]: "no"}
     clusterer.topology.last_tick_at = 99
     for cluster, capability in (
         (1, "usrloc-contact-repl"),
@@ -381,7 +383,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
         not one.replication.disabled_tables
         | clusterer.topology.clusters[2].cluster_wide_counts.disabled_count_kinds
     )
-    assert following.next_resync_at == 99, "resynchronises the changes missed while disabled"
+    assert receiver.next_resync_at == 99, "resynchronises the changes missed while disabled"
 
 
 def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
@@ -425,24 +427,24 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
     more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
     for damaged in (b"[1]", nonsense % saved_state.MAX_START_EPOCH, more):
         third.file.write_bytes(damaged)
-        found = saved_state.load_saved_state(child, WALL + 9)
-        assert (found.epoch, found.node_rows, found.synced_clusters, found.persistent_commands) == (
+        state = saved_state.load_saved_state(child, WALL + 9)
+        assert (state.epoch, state.node_rows, state.synced_clusters, state.persistent_commands) == (
             WALL + 9,
             None,
             [],
             [],
         )
-        assert not found.reachable_peers
+        assert not state.reachable_peers
 
 
 def test_state_file_write_failure_is_logged_once(child, lines):
     memory = saved_state.load_saved_state(child, WALL)
     good, bad = memory.file, memory.file / "below a file"
-    told = []
+    logged = []
     for memory.file in (bad, bad, good, bad):
         memory.write()
-        told.append((memory.write_error != "", sum("cannot write" in line for line in lines)))
-    assert told == [(True, 1), (True, 1), (False, 1), (True, 2)]
+        logged.append((memory.write_error != "", sum("cannot write" in line for line in lines)))
+    assert logged == [(True, 1), (True, 1), (False, 1), (True, 2)]
     assert re.search(r'file=".*below a file" reason=.*Not a directory', lines[-1])
 
 
@@ -470,8 +472,8 @@ def test_each_cluster_event_has_its_log_level(clusterer, lines):
         clusterer.topology.clusters[2].outbox.log_event(event, "node 3")
     del lines[:]
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
-    found = [line.removesuffix(' cluster=2 what="node 3"\n').split(maxsplit=3) for line in lines]
-    assert [(level, event) for _, level, _, event in found] == expected
+    logged = [line.removesuffix(' cluster=2 what="node 3"\n').split(maxsplit=3) for line in lines]
+    assert [(level, event) for _, level, _, event in logged] == expected
 
 
 def test_failed_state_file_write_is_retried(clusterer):
@@ -496,24 +498,24 @@ def test_recreated_table_is_not_synced(is_same, child):
     before.node_rows, before.reachable_peers = [["1", None]], [2, 3]
     before.write()
     after = saved_state.load_saved_state(child, WALL)
-    known = ([1] if is_same else [], before.node_rows, before.reachable_peers)
-    assert (after.synced_clusters, after.node_rows, after.reachable_peers) == known
-    found = Clusterer(child).topology.clusters.values()
-    assert [cluster.anti_entropy.has_complete_copy for cluster in found] == [is_same, False]
+    expected = ([1] if is_same else [], before.node_rows, before.reachable_peers)
+    assert (after.synced_clusters, after.node_rows, after.reachable_peers) == expected
+    clusters = Clusterer(child).topology.clusters.values()
+    assert [cluster.anti_entropy.has_complete_copy for cluster in clusters] == [is_same, False]
 
 
 def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
     child.config = child.config.model_copy(update={"tables": {"notes": None}})
-    found = []
+    results = []
     for number, seed in enumerate((5, 5, 6)):
         child.tables.script_tables = {
             "notes": ScriptRecordStore.create(f"{tmp_path}/{number}", 9, seed=seed)
         }
         memory = saved_state.load_saved_state(child, WALL)
-        found.append(memory.synced_clusters)
+        results.append(memory.synced_clusters)
         memory.synced_clusters = [1]
         memory.write()
-    assert found == [[], [1], []]
+    assert results == [[], [1], []]
     assert len(memory.table_hash_seeds) == 3, (
         "location, gateway states and the policy table; other tables do not matter"
     )
@@ -551,8 +553,8 @@ def test_gateway_channels_are_divided_in_one_cluster_only(child):
         [COUNT_KIND_RATE_LIMIT],
     ]
     ClusterStatusReporter(topology, {}).tick(0, WALL)
-    shown = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
-    assert [each["name"] for each in shown["Capabilities"][-2:]] == [
+    clusters = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
+    assert [each["name"] for each in clusters["Capabilities"][-2:]] == [
         OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
         OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
     ]
@@ -561,13 +563,13 @@ def test_gateway_channels_are_divided_in_one_cluster_only(child):
 def test_first_gateway_reports_resized_limit_and_channel_demand(child):
     child.config = child.config.model_copy(update={"gateways": SETS})
     gateways = child.tables.gateways = GatewayTable.create(None, 1)
-    places, found = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+    counters, results = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
     for refused in (3, 3, -6, 0):  # the statistics may be reset
-        found.append(places.gateway_usage(frozenset())[b"north"])
+        results.append(counters.gateway_usage(frozenset())[b"north"])
         row = gateways.find_or_allocate_row(b"north", 1)
         gateways.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 1 + 20)
         gateways.increment_counter(row, OVER_CALL_LIMIT_COUNTER, refused)
-    assert [(each.max_calls, each.rejected_calls) for each in found] == [
+    assert [(each.max_calls, each.rejected_calls) for each in results] == [
         (30, 0),
         (20, 3),
         (20, 3),
@@ -578,13 +580,15 @@ def test_first_gateway_reports_resized_limit_and_channel_demand(child):
 def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     members = ProfileTable.create(None, 16, 1_000)
     child.config = child.config.model_copy(update={"gateways": SETS})
-    places = GatewayChannelCounters(child, members)
+    counters = GatewayChannelCounters(child, members)
     assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
-    assert places.set_quota(b"gone", 10 * QUOTA_ENCODING_BASE) == 1
+    assert counters.set_quota(b"gone", 10 * QUOTA_ENCODING_BASE) == 1
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
-    assert places.gateway_usage(frozenset()) is None, "usage is unknown until the scan is complete"
-    trunks = places.gateway_usage(frozenset())
+    assert counters.gateway_usage(frozenset()) is None, (
+        "usage is unknown until the scan is complete"
+    )
+    trunks = counters.gateway_usage(frozenset())
     assert {name: each[:2] for name, each in trunks.items()} == {
         b"north": (30, 0),
         b"gone": (UNLIMITED_QUOTA, 1),
@@ -592,24 +596,24 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
 
 
 def test_gateway_limits_follow_last_reload(child):
-    places, found = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+    counters, results = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
     north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
-    apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
-    for members in ([north, apart], [north]):
+    with_resources = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
+    for members in ([north, with_resources], [north]):
         groups = {"carriers": SimpleNamespace(members=members)}
-        places._gateway_definitions = SimpleNamespace(
+        counters._gateway_definitions = SimpleNamespace(
             reload_if_changed=lambda sets: True, gateway_sets=groups
         )
-        found.append(
-            {name: each.max_calls for name, each in places.gateway_usage(frozenset()).items()}
+        results.append(
+            {name: each.max_calls for name, each in counters.gateway_usage(frozenset()).items()}
         )
-    assert found == [{b"north": 30, **apart.resource_limits}, {b"north": 30}]
+    assert results == [{b"north": 30, **with_resources.resource_limits}, {b"north": 30}]
 
 
 @pytest.mark.parametrize("is_full", [True, False])
 def test_gateway_channel_assignment_is_retried(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
-    survey, place, placed = GatewayCallScan(members, 7), gateway_quota_key(b"north"), []
+    survey, quota_key, placed = GatewayCallScan(members, 7), gateway_quota_key(b"north"), []
     survey.tick(frozenset(), frozenset(), 0.0)
     assert members.join(GATEWAY_CALLS_PROFILE + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
@@ -618,21 +622,22 @@ def test_gateway_channel_assignment_is_retried(is_full):
         mend = partial(members.remove_member, b"other\0", call_of(2), 1)
     else:
         stripe_at = (
-            layout.HEADER_BYTES + (members.hash_profile_key(place) & 255) * layout.CACHE_LINE_BYTES
+            layout.HEADER_BYTES
+            + (members.hash_profile_key(quota_key) & 255) * layout.CACHE_LINE_BYTES
         )
         members.arena.lock(stripe_at)
         mend = partial(members.arena.unlock, stripe_at)
-    for now, then in (
+    for now, action in (
         (90.0, mend),
-        (95.0, partial(members.remove_member, place, call_of(1), 1)),
+        (95.0, partial(members.remove_member, quota_key, call_of(1), 1)),
         (999.0, int),
     ):
         assert survey.tick(north, frozenset(), now)
-        placed.append(members.member_count(place, 1))
+        placed.append(members.member_count(quota_key, 1))
         assert {row[3] for row in members.scan_members(0, 99)[0]} == {7}, (
             "the dialog hash, by which the sweep finds the call"
         )
-        then()
+        action()
     assert placed == [0, 1, 0], "no further attempt follows"
 
 
@@ -697,32 +702,32 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
         assert cluster.settings.secret_fingerprint == make_secret_fingerprint(
             child.secret, cluster.settings.cluster
         )
-        for node, found in ((2, (True, False)), (7, (False, True))):
+        for node, expected in ((2, (True, False)), (7, (False, True))):
             topology.set_nodes([each._replace(enabled=each.node_id != node) for each in nodes])
-            assert (cluster.enabled, 2 in cluster.link_by_peer) == found
+            assert (cluster.enabled, 2 in cluster.link_by_peer) == expected
         topology.set_nodes(nodes)
 
 
 def test_database_row_makes_running_node_a_seed(clusterer):
     topology, cluster = clusterer.topology, clusterer.topology.clusters[2]
-    told = []
+    events = []
     for now, seed in ((0, False), (9_000, False), (10_000, True)):
         topology.set_nodes([node._replace(is_seed_node=seed) for node in topology.nodes])
         cluster.tick(now, WALL + now)
-        told.append(
+        events.append(
             (
                 cluster.anti_entropy.has_complete_copy,
                 ClusterHeartbeat.decode(decode(cluster.drain_outbox()[0][2]).body).is_seed_node,
             )
         )
-    assert told == [(False, False), (False, False), (True, True)]
+    assert events == [(False, False), (False, False), (True, True)]
 
 
 def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
     report = ClusterStatusReporter(clusterer.topology, {})
     told = []
-    for now, reached in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
-        clusterer.set_reachable(*reached)
+    for now, reachable in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
+        clusterer.set_reachable(*reachable)
         report.tick(now * PEER_DISCOVERY_GRACE_MS // 3, WALL)
         events = iter(child.tables.events.peek, None)
         told.append([])
@@ -731,12 +736,12 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
             told[-1].append((event.kind, event.user))
             assert event[1] == WALL
             child.tables.events.consume_peeked()
-    lost, back = EventKind.NODE_LOST, EventKind.NODE_BACK
+    lost, node_back = EventKind.NODE_LOST, EventKind.NODE_BACK
     assert told == [
         *([], [], [], []),
         [(lost, b"node 3")],
         [],
-        [(lost, b"node 2"), (back, b"node 3")],
+        [(lost, b"node 2"), (node_back, b"node 3")],
         [],
     ]
 
@@ -744,14 +749,14 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
 def test_node_returning_right_after_start_raises_event(clusterer, child):
     """Peers that a new node reaches for the first time raise no event."""
     memory = clusterer.topology.saved_state
-    for known, told in ((None, []), ([2], [b"node 3"])):
-        memory.reachable_peers = known
+    for saved_peers, expected in ((None, []), ([2], [b"node 3"])):
+        memory.reachable_peers = saved_peers
         report = ClusterStatusReporter(clusterer.topology, {})
         clusterer.set_reachable(2, 3)
         report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
         events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
         assert [(event.kind, event.user) for event in events] == [
-            (EventKind.NODE_BACK, who) for who in told
+            (EventKind.NODE_BACK, name) for name in expected
         ]
         assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
 
@@ -779,9 +784,9 @@ def test_peer_without_key_is_logged(child, lines):
     cluster = child.config.cluster.model_copy(update={"insecure": False})
     child.config = child.config.model_copy(update={"cluster": cluster})
     Clusterer(child)
-    found = [line for line in lines if "no public key for node" in line]
-    assert len(found) == 2
-    assert all(f"node={node}" in line for node, line in zip((2, 3), found, strict=True))
+    logged = [line for line in lines if "no public key for node" in line]
+    assert len(logged) == 2
+    assert all(f"node={node}" in line for node, line in zip((2, 3), logged, strict=True))
     topology = Clusterer(child).topology
     del lines[:]
     topology.peer_public_keys = {2: "x" * 40}
@@ -803,11 +808,13 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
     report, now = ClusterStatusReporter(clusterer.topology, {}), time.time_ns() // 1_000_000
     commands = CommandRegistry(child)
     report.tick(0, now - 9_000)
-    found = commands.call("cluster_status", {})["Clusters"]
-    assert [each["cluster_id"] for each in found] == [1, 2]
+    clusters = commands.call("cluster_status", {})["Clusters"]
+    assert [each["cluster_id"] for each in clusters] == [1, 2]
     (second,) = commands.call("cluster_status", {"cluster_id": 2})["Clusters"]
     assert second["cluster_id"] == 2
-    for each, reported in zip(found, commands.call("sr_list_status", ["clusterer"]), strict=True):
+    for each, reported in zip(
+        clusters, commands.call("sr_list_status", ["clusterer"]), strict=True
+    ):
         status = {"Readiness": False, "Status": -1, "Details": each["why"]}
         assert reported == {"Name": str(each["cluster_id"]), **status}
     report.tick(0, now - 11_000)
@@ -819,9 +826,11 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
 def test_cluster_shares_only_configured_tables(child):
     child.tables = replace(child.tables, subscriptions=child.tables.location)
     tables = {kind.name: kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id}
-    found = {name: [*open_replicated_table_store(child, [name]).codecs] for name in tables}
+    tables_by_content = {
+        name: [*open_replicated_table_store(child, [name]).codecs] for name in tables
+    }
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
-    assert found == {name: [table] for name, table in tables.items()} | nothing
+    assert tables_by_content == {name: [table] for name, table in tables.items()} | nothing
 
 
 def test_all_policy_tables_are_compared(child, tmp_path):
@@ -832,8 +841,8 @@ def test_all_policy_tables_are_compared(child, tmp_path):
         assert child.tables.script_tables[key[:1].decode()].commit(key, 0, b"record", 99, 1)
     adapter = create_script_table_adapter(child)
     assert adapter is not None
-    found = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
-    assert sorted(found) == expected
+    results = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
+    assert sorted(results) == expected
     tables = [
         adapter.table_for_key(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")
     ]
@@ -841,49 +850,49 @@ def test_all_policy_tables_are_compared(child, tmp_path):
     assert adapter.body_to_replicate(expected[0], b"record") is None, (
         "a peer would reject the whole frame"
     )
-    theirs = encode_record(ScriptTableRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
-    assert adapter.commit(b"b\0key", 0, None, theirs)
-    assert child.tables.script_tables["b"].read(b"b\0key") == theirs
+    remote = encode_record(ScriptTableRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
+    assert adapter.commit(b"b\0key", 0, None, remote)
+    assert child.tables.script_tables["b"].read(b"b\0key") == remote
     store, horizon = (
         open_replicated_table_store(child, ["location", "tables"]),
         ExpiryCutoffs(7, 0, 0, 0),
     )
     keys = b"c\0key", b"of others\0key"
-    assert [store.merge_peer_record(SCRIPT_TABLES, key, theirs, horizon) for key in keys] == [
-        theirs,
+    assert [store.merge_peer_record(SCRIPT_TABLES, key, remote, horizon) for key in keys] == [
+        remote,
         None,
     ]
-    assert [store.read_record(SCRIPT_TABLES, key) for key in keys] == [theirs, None]
-    scanned = [key for found in iter_batches(store.scan_records, 1_000) for _, key, _ in found]
+    assert [store.read_record(SCRIPT_TABLES, key) for key in keys] == [remote, None]
+    scanned = [key for results in iter_batches(store.scan_records, 1_000) for _, key, _ in results]
     assert scanned == [b"b\0key", b"c\0key"]
-    for hidden, shown in (({SCRIPT_TABLES}, (LOCATION,)), (set(), (LOCATION, SCRIPT_TABLES))):
-        store.exclude_tables(hidden)  # while a node of an earlier version is reachable
-        assert store.tables == shown
-    telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
-    telling.begin_collecting_changes(0)
+    for excluded, included in (({SCRIPT_TABLES}, (LOCATION,)), (set(), (LOCATION, SCRIPT_TABLES))):
+        store.exclude_tables(excluded)  # while a node of an earlier version is reachable
+        assert store.tables == included
+    encoder = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
+    encoder.begin_collecting_changes(0)
     for key in (*keys, expected[0]):
         child.tables.changes.append_change(SCRIPT_TABLES, key)
-    assert (store.read_changes(9, 0, telling), telling.change_count) == (3, 1)
+    assert (store.read_changes(9, 0, encoder), encoder.change_count) == (3, 1)
 
 
 def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
-    did: list[object] = []
+    calls: list[object] = []
     for is_of_database in (False, True):
         cluster = child.config.cluster.model_copy(update={"from_database": is_of_database})
         child.config = child.config.model_copy(update={"cluster": cluster})
         process: Any = SimpleNamespace(
             topology=SimpleNamespace(
-                nodes="known", peer_public_keys={9: b"old"}, set_nodes=did.append
+                nodes="known", peer_public_keys={9: b"old"}, set_nodes=calls.append
             ),
             command_executor=SimpleNamespace(
-                clear_node_removals=lambda: did.append("removed ones are back")
+                clear_node_removals=lambda: calls.append("removed ones are back")
             ),
         )
         commit = ClustererProcess.prepare_reload(process, child)
         assert process.topology.peer_public_keys, "the reload is not committed yet"
         commit()
         assert process.topology.peer_public_keys == {}
-    assert did == ["removed ones are back", configured_nodes(child.config), "known"]
+    assert calls == ["removed ones are back", configured_nodes(child.config), "known"]
 
 
 @pytest.mark.parametrize(
@@ -903,18 +912,20 @@ def test_each_control_command_sends_matching_clusterer_order(
     child, monkeypatch, command, params, order
 ):
     monkeypatch.setattr(
-        ClusterCommands, "_send_to_clusterer", lambda _, name, **given: (name, *given.values())
+        ClusterCommands,
+        "_send_to_clusterer",
+        lambda _, name, **arguments: (name, *arguments.values()),
     )
     assert CommandRegistry(child).call(command, params) == order
 
 
 @pytest.mark.parametrize(
-    ("refusal", "code"), [("Node not found", 404), ("It is the only one", 500), ("", 0)]
+    ("error", "code"), [("Node not found", 404), ("It is the only one", 500), ("", 0)]
 )
-def test_control_command_returns_clusterer_result(child, refusal, code):
+def test_control_command_returns_clusterer_result(child, error, code):
     def put(data: bytes) -> bool:
-        answers = {str(orjson.loads(data[1:])["number"]): refusal}
-        page = {"at": time.time_ns() // 1_000_000, "clusters": [], "answers": answers}
+        results = {str(orjson.loads(data[1:])["number"]): error}
+        page = {"at": time.time_ns() // 1_000_000, "clusters": [], "answers": results}
         return child.tables.cluster_status.write(orjson.dumps(page)) is not False
 
     child.tables.cluster_status.write(orjson.dumps({"at": time.time_ns() // 1_000_000}))
@@ -923,7 +934,7 @@ def test_control_command_returns_clusterer_result(child, refusal, code):
     if not code:
         assert commands.call("clusterer_reload", []) == "OK"
         return
-    with pytest.raises(CommandError, match=refusal) as refused:
+    with pytest.raises(CommandError, match=error) as refused:
         commands.call("clusterer_reload", [])
     assert refused.value.code == code
 
@@ -940,10 +951,10 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     """A node whose workers still run says so, because they may still route calls to gateways."""
     if stay:
         monkeypatch.setattr("workers.clusterer.process.SHUTDOWN_REPLICATION_TIMEOUT_S", 0.0)
-    did: list[str] = []
+    calls: list[str] = []
     sending = SimpleNamespace(is_sending_changes=True, acked_backlog_position=4)
     cluster = SimpleNamespace(
-        announce_shutdown=lambda accepts_no_calls: did.append(f"leave, idle={accepts_no_calls}"),
+        announce_shutdown=lambda accepts_no_calls: calls.append(f"leave, idle={accepts_no_calls}"),
         replication=SimpleNamespace(backlog=SimpleNamespace(next_change_position=5)),
         link_by_peer={
             2: SimpleNamespace(next_hop_node_id=2, sender=sending),
@@ -961,18 +972,18 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     poller = SimpleNamespace(unregister=lambda fd: None, poll=lambda wait_ms: frozenset())
     process: Any = SimpleNamespace(
         child=SimpleNamespace(stop_fd=1, supervisor_liveness_fd=2),
-        bus=SimpleNamespace(poller=poller, close=lambda: did.append("close")),
+        bus=SimpleNamespace(poller=poller, close=lambda: calls.append("close")),
         clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
-        send_frames=lambda: did.append("send"),
+        send_frames=lambda: calls.append("send"),
         status_reporter=SimpleNamespace(tick=lambda now, wall: None),
         _has_workers=lambda: next(workers),
     )
 
     def attend(_ready: object) -> None:
-        did.append("turn")
-        sending.acked_backlog_position += did.count("turn") == 4  # the peer has everything
+        calls.append("turn")
+        sending.acked_backlog_position += calls.count("turn") == 4  # the peer has everything
 
     process.run_iteration = attend
     process._shutdown_iteration = lambda: ClustererProcess._shutdown_iteration(process)
     assert ClustererProcess.shut_down(process) == 0
-    assert did == [*["turn"] * 4, *[f"leave, idle={not stay}"] * 2, "send", "close"]
+    assert calls == [*["turn"] * 4, *[f"leave, idle={not stay}"] * 2, "send", "close"]

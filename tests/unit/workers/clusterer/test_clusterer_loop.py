@@ -69,7 +69,7 @@ def command_message(name: str, **arguments: object) -> bytes:
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     cluster = {
         "id": CLUSTER,
         "bind": "tcp://127.0.0.1",
@@ -80,7 +80,7 @@ def config(config: Config) -> Config:
         "contents": ["location", "limits"],
         "provisioned": ["domain"],
     }
-    return Config.model_validate({**kept, "cluster": cluster})
+    return Config.model_validate({**sections, "cluster": cluster})
 
 
 class Addresses(FakeAddressWatcher):
@@ -94,8 +94,8 @@ class Addresses(FakeAddressWatcher):
         with suppress(BlockingIOError):
             os.eventfd_read(self.fd)
 
-    def change(self, here: set[Any]) -> None:
-        self.local_addresses = here
+    def change(self, addresses: set[Any]) -> None:
+        self.local_addresses = addresses
         os.eventfd_write(self.fd, 1)
 
 
@@ -145,9 +145,9 @@ class World:
                 return set()
             self.now = max(self.now, min(self.peer_at, step_at))
             if step_at <= self.now:
-                _, what, do = self.steps.popleft()
-                self.log_lines.append(f"{self.now} {what}, after {self.iterations} turns")
-                do()
+                _, label, action = self.steps.popleft()
+                self.log_lines.append(f"{self.now} {label}, after {self.iterations} turns")
+                action()
                 self.peer_at = self.now
             if self.now >= self.peer_at:
                 self.peer_at = max(self.peer.tick(self.now, WALL + self.now), self.now + 1)
@@ -159,14 +159,16 @@ class World:
         """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.child.tables, self.peer.sharing_tags
         page = orjson.loads(tables.cluster_status.read())
-        acts = [tag for tag in tags.names if tables.cluster.is_active_for_tag(tag.encode())]
-        known = [tags.get(tag).active_node for tag in tags.names]
+        active = [tag for tag in tags.names if tables.cluster.is_active_for_tag(tag.encode())]
+        holders = [tags.get(tag).active_node for tag in tags.names]
         bad = tables.process_table.counter_total(CLUSTER_BAD_FRAMES)
         reason = page["clusters"][0]["status"]["why"].partition(":")[0]
-        shown = f"{reason}, {page['answers']}, bad frames {bad}, acts for {acts}, node 2: {known}"
-        if shown != self.last_state:
-            self.last_state = shown
-            self.log_lines.append(f"{self.now} {shown}")
+        state = (
+            f"{reason}, {page['answers']}, bad frames {bad}, acts for {active}, node 2: {holders}"
+        )
+        if state != self.last_state:
+            self.last_state = state
+            self.log_lines.append(f"{self.now} {state}")
 
     def say(self, node: int, data: bytes) -> None:
         frame = decode(data)
@@ -179,8 +181,8 @@ class World:
         self.peer_at = self.now + 1
 
     def receive(self, limit: int, ready: object) -> list[bytes]:
-        found, self.inbox = self.inbox[:limit], self.inbox[limit:]
-        return found
+        frames, self.inbox = self.inbox[:limit], self.inbox[limit:]
+        return frames
 
 
 @pytest.fixture
@@ -293,7 +295,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     admit = partial(child.tables.pipes.check_request, b"p", 9, ALGORITHM_TAILDROP)
     activate, changes = world.peer.activate_sharing_tag, child.tables.changes
 
-    def here(*users: int) -> None:
+    def register_locally(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
         child.tables.changes.cancel_reader_wakeup(STORAGE_CHANGE_READER)
         for user in users:
@@ -301,7 +303,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
         child.change_ring_reader_waker.wake()
 
-    def there(*users: int) -> None:
+    def register_at_peer(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
         changes.request_reader_wakeup(STORAGE_CHANGE_READER, changes.head_position)
         for user in users:
@@ -314,12 +316,12 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
         (
             (0, "an event waits for node 2", lambda: child.clusterer_mailbox.put(EVENT)),
             (8_000, "all is synced", int),
-            (9_000, "a telephone registers here", lambda: here(1)),
-            (9_100, "one registers there", lambda: there(1)),
-            (9_200, "many register here", lambda: here(*MANY)),
-            (9_201, "one more", lambda: here(30)),
-            (9_300, "many register there", lambda: there(*MANY)),
-            (9_302, "one here", lambda: here(31)),
+            (9_000, "a telephone registers here", lambda: register_locally(1)),
+            (9_100, "one registers there", lambda: register_at_peer(1)),
+            (9_200, "many register here", lambda: register_locally(*MANY)),
+            (9_201, "one more", lambda: register_locally(30)),
+            (9_300, "many register there", lambda: register_at_peer(*MANY)),
+            (9_302, "one here", lambda: register_locally(31)),
             (9_400, "a pipe lets somebody pass", lambda: admit(world.now)),
             (10_050, "the tag is given to this node", lambda: child.clusterer_mailbox.put(order)),
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
@@ -330,7 +332,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
             (12_000, "nothing happens", int),
             (21_000, "node 2 leaves", world.leave),
-            (21_500, "nobody can hear of a telephone", lambda: here(32)),
+            (21_500, "nobody can hear of a telephone", lambda: register_locally(32)),
             (22_000, "the server is stopping", lambda: os.eventfd_write(child.stop_fd, 1)),
             (99_000, "", int),
         )
@@ -340,11 +342,13 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
     wakeups = os.eventfd_read(child.change_reader_eventfds[STORAGE_CHANGE_READER])
     assert wakeups == 2, "one wakeup per batch"
-    world.log_lines.append(", ".join(f"{name} {count}" for name, count in world.call_counts.items()))
+    world.log_lines.append(
+        ", ".join(f"{name} {count}" for name, count in world.call_counts.items())
+    )
     assert "\n".join(world.log_lines) == TIMELINE.strip()
-    ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
+    ((*_, query),) = child.tables.storage_queries.pop_batch(9)
     expected = StorageQuery(QueryKind.ROWS, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"])
-    assert decode_storage_query(asked) == expected
+    assert decode_storage_query(query) == expected
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
 
@@ -362,23 +366,26 @@ def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
     assert [cluster.link_by_peer for cluster in process.clusters.values()] == [{}] * (
         not of_database
     )
-    asked = [
+    query_kinds = [
         decode_storage_query(data).kind for *_, data in child.tables.storage_queries.pop_batch(9)
     ]
-    assert (asked, process.next_tick_at > world.now) == ([QueryKind.NODES] * of_database, True)
+    assert (query_kinds, process.next_tick_at > world.now) == (
+        [QueryKind.NODES] * of_database,
+        True,
+    )
     assert "not authenticated" not in "".join(lines)
-    for news in (
+    for update in (
         lambda: process.command_executor.publish_command_result(5),
         lambda: process.topology.set_nodes([]),
     ):
         process.run_iteration(())
         assert process.prepare_poll_timeout_ms() > 0
-        news()
+        update()
         assert process.prepare_poll_timeout_ms() == 0
 
 
-def with_cluster(child: ChildProcessContext, **given: object) -> None:
-    cluster = child.config.cluster.model_copy(update=given)
+def with_cluster(child: ChildProcessContext, **settings: object) -> None:
+    cluster = child.config.cluster.model_copy(update=settings)
     child.config = child.config.model_copy(update={"cluster": cluster})
 
 
@@ -455,9 +462,9 @@ def test_reload_command_completes_once_nodes_are_loaded(world, child):
     child.clusterer_mailbox.put(command_message("reload"))
     process.run_iteration(())
     assert (process.command_executor.results, process.prepare_poll_timeout_ms()) == ({}, 0)
-    ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
+    ((*_, query),) = child.tables.storage_queries.pop_batch(9)
     part = QueryResultPart(
-        decode_storage_query(asked).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
+        decode_storage_query(query).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
     )
     child.clusterer_mailbox.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part))
     process.run_iteration(())
@@ -479,10 +486,14 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, 
     world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.wakeup_fd, 1))]
     world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
     assert process.serve() == 0
-    said = world.log_lines[-6:]
-    before, after = (int(each.split()[-2]) for each in said[:2])
+    last_lines = world.log_lines[-6:]
+    before, after = (int(each.split()[-2]) for each in last_lines[:2])
     assert after == before + 1, "a reload is applied at once"
-    assert said[3:] == ["1565 node 7: DATA 1", "1566 node 2: ACK 1 whole", "1566 node 7: BYE idle"]
+    assert last_lines[3:] == [
+        "1565 node 7: DATA 1",
+        "1566 node 2: ACK 1 whole",
+        "1566 node 7: BYE idle",
+    ]
     assert orjson.loads(child.tables.cluster_status.read())["at"] == WALL + 1_566
 
 
@@ -493,10 +504,10 @@ class Paced:
     """Clusterer at t = 1 s with two clusters whose next tick times are set by the test."""
 
     def __init__(self, world: World) -> None:
-        further = ClusterMembershipSettings.model_validate(
+        second_cluster = ClusterMembershipSettings.model_validate(
             {"id": 2, "peers": {2: "tcp://127.0.0.2"}}
         )
-        with_cluster(world.child, further=(further,))
+        with_cluster(world.child, further=(second_cluster,))
         self.world, world.now = world, 1_000
         self.process = ClustererProcess(world.child)
         self.clusters = [*self.process.clusters.values()]
@@ -505,7 +516,9 @@ class Paced:
         for number, cluster in self.process.clusters.items():
             cluster.is_idle = True
             cluster.next_deadline = lambda number=number: self.next_tick_at[number]
-            cluster.tick = lambda now, _, due=cluster.next_deadline: self.tick_times.append(now) or due()
+            cluster.tick = lambda now, _, due=cluster.next_deadline: (
+                self.tick_times.append(now) or due()
+            )
         self.run_iteration()
 
     def run_iteration(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
@@ -517,14 +530,14 @@ class Paced:
 
 @pytest.fixture
 def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
-    made = Paced(world)
-    made.actions = []
-    monkeypatch.setattr(module, "yield_cpu", lambda: made.actions.append("yield"))
-    return made
+    fixture = Paced(world)
+    fixture.actions = []
+    monkeypatch.setattr(module, "yield_cpu", lambda: fixture.actions.append("yield"))
+    return fixture
 
 
 @pytest.mark.parametrize(
-    ("wanted", "pipes", "wait"),
+    ("next_ticks", "pipes", "wait"),
     [
         ((1_300, 1_100), 0, 100),
         ((1_100, 1_300), 0, 100),
@@ -534,8 +547,8 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
         ((9_000, 1_000), 501, 0),
     ],
 )
-def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
-    paced.next_tick_at = dict(zip(paced.next_tick_at, wanted, strict=True))
+def test_sleeps_until_earliest_cluster_tick(paced, next_ticks, pipes, wait):
+    paced.next_tick_at = dict(zip(paced.next_tick_at, next_ticks, strict=True))
     paced.clusters[0].cluster_wide_counts.on_peer_counts(
         2, 1, 1, [(COUNT_KIND_RATE_LIMIT, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
@@ -549,19 +562,19 @@ def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
 def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
     process = paced.process
 
-    def news() -> list[int]:
+    def tick_after_frame() -> list[int]:
         if not by_frames:
             return paced.run_iteration(process.change_ring_eventfd)[0]
         paced.clusters[1].next_deadline = lambda: -1  # it has a reply to send
         return paced.run_iteration(frames=1)[0]
 
-    assert [news() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
+    assert [tick_after_frame() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
     assert process.prepare_poll_timeout_ms() == 1
     process.request_immediate_tick()
-    assert news() == [1_000]
+    assert tick_after_frame() == [1_000]
     paced.world.now += 1
     assert paced.run_iteration()[0] == []
-    assert news() == [1_001]
+    assert tick_after_frame() == [1_001]
 
 
 def test_unread_change_waits_only_for_next_tick(paced):
@@ -605,7 +618,7 @@ def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
 
 
 @pytest.mark.parametrize(
-    ("what", "used_ns", "is_waited_for", "wanted", "did"),
+    ("work", "used_ns", "is_waited_for", "next_ticks", "expected"),
     [
         ("records", 2_000_000, False, 9_000, ["nap 20", "wait 0"]),
         ("applied", 2_000_000, False, 9_000, ["nap 5", "wait 0"]),
@@ -615,20 +628,24 @@ def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
         ("", 299_999, False, 0, ["wait 0"]),
     ],
 )
-def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for, wanted, did):
+def test_yields_cpu_after_heavy_work(
+    paced, world, work, used_ns, is_waited_for, next_ticks, expected
+):
     process = paced.process
-    process.next_tick_at, module.time.thread_time_ns = wanted, lambda: used_ns
+    process.next_tick_at, module.time.thread_time_ns = next_ticks, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.outbox.counters[what] = module.MIN_RECORDS_FOR_BATCH_SLEEP // 2
+        cluster.outbox.counters[work] = module.MIN_RECORDS_FOR_BATCH_SLEEP // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
-    world.poll = lambda ms, is_nap=False: paced.actions.append(f"{'nap' if is_nap else 'wait'} {ms}")
+    world.poll = lambda ms, is_nap=False: paced.actions.append(
+        f"{'nap' if is_nap else 'wait'} {ms}"
+    )
     process._wait_for_work()
-    assert (paced.actions, process.is_idle) == (did, not what)
+    assert (paced.actions, process.is_idle) == (expected, not work)
 
 
 def test_yields_cpu_between_frames(paced):
-    found = []
+    results = []
     for paced.process.should_yield_cpu, frames in ((False, 1), (False, 2), (True, 1)):
         paced.actions.clear(), paced.run_iteration(frames=frames)
-        found.append(len(paced.actions))
-    assert found == [0, 2, 1]
+        results.append(len(paced.actions))
+    assert results == [0, 2, 1]

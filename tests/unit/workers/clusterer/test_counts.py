@@ -45,11 +45,11 @@ class Site:
             "bind": f"tcp://127.0.0.{number}:6400",
             "tags": {"vip": "backup", "other": "backup"},
         }
-        here = {"id": 1, "contents": contents}
+        membership = {"id": 1, "contents": contents}
         if pair:
-            cluster |= {"id": 9, "contents": ["dialogs"], "further": [here]}
+            cluster |= {"id": 9, "contents": ["dialogs"], "further": [membership]}
         else:
-            cluster |= here
+            cluster |= membership
         self.pair = pair
         declared = {"profiles": ["trunk"], "profiles_no_value": ["all"]}
         dialog = {"enabled": True, **declared, "sharing_tag": sites.sharing_tag}
@@ -345,12 +345,12 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
 def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
     monkeypatch.setattr("workers.clusterer.counts.PEER_COUNT_UPDATE_BATCH_SIZE", 2)
-    told = [(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
-    sites.trio.clusters[1].cluster_wide_counts.on_peer_counts(2, 1, 99, told, sites.trio.now)
+    counts = [(COUNT_KIND_DIALOG_PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
+    sites.trio.clusters[1].cluster_wide_counts.on_peer_counts(2, 1, 99, counts, sites.trio.now)
     one = sites.nodes[0]
     for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
         assert one.counts.apply_peer_counts(sites.trio.now, sites.trio.wall(1)) == more
-        assert [one.size(key) for _, key, _ in told] == sizes
+        assert [one.size(key) for _, key, _ in counts] == sizes
 
 
 # -- a pair of nodes at each site -----------------------------------------------------------------
@@ -429,8 +429,8 @@ def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     sites = pair_and_site
     one = sites.nodes[0]
     hashes = [one.dialogs.hash_key(b"call%d\0a" % number) for number in range(9_000)]
-    beside = [n for n, hash32 in enumerate(hashes) if hash32 & one.dialogs.bucket_mask == 5]
-    for number, tag in zip(beside, (b"vip", b"other", b"vip"), strict=False):
+    colliding = [n for n, hash32 in enumerate(hashes) if hash32 & one.dialogs.bucket_mask == 5]
+    for number, tag in zip(colliding, (b"vip", b"other", b"vip"), strict=False):
         one.call(number, tag)
     assert one.profiles.join(KEY, b"a call that went", 5, 0, 1)
     one.page.set_sharing_tag_state(b"vip", 1, active=True)
@@ -486,7 +486,9 @@ def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
     for start in range(0, 30_000, 500):
         first = moments[0] + start
         worst = max(worst, sum(first <= at < first + window_ms - 200 for at in moments))
-    unknown = 2 * ((ITERATION_MS + step_ms) // step_ms) * 2  # admitted before the peer's update arrives
+    unknown = (
+        2 * ((ITERATION_MS + step_ms) // step_ms) * 2
+    )  # admitted before the peer's update arrives
     assert limit <= worst <= limit + unknown
 
 

@@ -35,7 +35,9 @@ class Table:
     def __init__(self) -> None:
         self.queries = Mailbox.open(4096)
         self.logged: list[tuple[str, object]] = []
-        log = SimpleNamespace(error=lambda event, **what: self.logged.append((event, what)))
+        log = SimpleNamespace(
+            error=lambda event, **arguments: self.logged.append((event, arguments))
+        )
         config = SimpleNamespace(
             cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
         )
@@ -56,7 +58,7 @@ class Table:
         orders: Any = SimpleNamespace(
             replay_saved_commands=lambda: self.calls.append("resume"),
             clear_node_removals=lambda: self.calls.append("read anew"),
-            publish_command_result=lambda *answer: self.results.append(answer),
+            publish_command_result=lambda *result: self.results.append(result),
         )
         self.nodes = NodeListLoader(topology, orders)
         self.now = 0
@@ -73,14 +75,16 @@ class Table:
             number = decode_storage_query(query).query_id
             part = encode_result_part(QueryResultPart(number, status, False, list(rows)))
             assert self.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
-        return [cluster_node.node_id for cluster_node in self.node_lists[-1] if cluster_node.enabled]
+        return [
+            cluster_node.node_id for cluster_node in self.node_lists[-1] if cluster_node.enabled
+        ]
 
 
 @pytest.fixture
 def table():  # type: ignore[no-untyped-def]
-    made = Table()
-    yield made
-    os.close(made.queries.eventfd)
+    fake = Table()
+    yield fake
+    os.close(fake.queries.eventfd)
 
 
 def test_a_node_joins_and_leaves_by_its_row_alone(table):
@@ -164,7 +168,7 @@ def test_database_is_not_queried_for_nodes_from_file(table):
     nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     nodes.tick(POLL_INTERVAL_MS), nodes.reload(7)
     assert table.queries.pop_messages(9) == []
-    assert [(order, words != "") for order, words in table.results] == [(7, True)]
+    assert [(number, result != "") for number, result in table.results] == [(7, True)]
 
 
 def test_empty_table_is_ignored_until_explicit_reload(table):

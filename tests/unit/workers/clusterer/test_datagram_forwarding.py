@@ -35,11 +35,11 @@ class Node:
         self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
         self.slots = ProcessTable.create(None, 1, ids.COUNTER_COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-        places = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
+        worker_table = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
         shards = SimpleNamespace(owning_worker=lambda call: int(call == hash_call_id(b"x")))
         tables = SimpleNamespace(
             process_table=self.slots,
-            worker_table=places,
+            worker_table=worker_table,
             shards=shards,
             inboxes=[self.first, self.inbox],
         )
@@ -70,9 +70,9 @@ class Node:
 
 @pytest.fixture
 def nodes():  # type: ignore[no-untyped-def]
-    made = Node(0x301, 0x402), Node(0x402, 0x301)
-    yield made
-    for node in made:
+    pair = Node(0x301, 0x402), Node(0x402, 0x301)
+    yield pair
+    for node in pair:
         node.close()
 
 
@@ -105,8 +105,8 @@ def test_copy_reaches_only_worker_of_other_node(nodes):
     one.link.next_hop_node_id = 2
     one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + OPTIONS)
     two.receive_frames(one)
-    told = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + OPTIONS
-    assert two.inbox.pop_batch(9) == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, told)]
+    copy = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + OPTIONS
+    assert two.inbox.pop_batch(9) == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, copy)]
     assert one.inbox.is_empty
     assert two.first.is_empty
 
@@ -117,11 +117,11 @@ def test_pending_invite_is_announced_to_all_workers(nodes):
     one.link.next_hop_node_id = 2
     one.messenger.send(bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + invite)
     two.receive_frames(one)
-    told = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + invite
+    copy = bytes((ANYCAST_COPY_MESSAGE_TYPE,)) + b"\1\3" + invite
     assert (
         two.first.pop_batch(9)
         == two.inbox.pop_batch(9)
-        == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, told)]
+        == [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, copy)]
     )
 
 

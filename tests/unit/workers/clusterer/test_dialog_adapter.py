@@ -115,9 +115,9 @@ def test_undeclared_profile_is_ignored(pair):
 
 def test_bye_on_one_node_ends_dialog_on_both(pair):
     pair.up()
-    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
-    assert found is not None
-    assert found.on_bye_response(2, 200)
+    matched = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert matched is not None
+    assert matched.on_bye_response(2, 200)
     assert pair.a.replicate_from(pair.b)
     assert (pair.a.profile_size(), pair.b.profile_size()) == (0, 0)
     assert pair.a.table.count_early_and_active() == pair.b.table.count_early_and_active() == (0, 0)
@@ -127,9 +127,9 @@ def test_bye_on_one_node_ends_dialog_on_both(pair):
 def test_dialog_is_owned_by_node_that_last_changed_it(pair):
     dialog = pair.up()
     assert dialog.record().owner_node == 1
-    found = pair.b.tracker.match_dialog(in_dialog_request(b"INFO", 2))
-    assert found is not None
-    found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
+    matched = pair.b.tracker.match_dialog(in_dialog_request(b"INFO", 2))
+    assert matched is not None
+    matched.on_in_dialog_request(in_dialog_request(b"INFO", 2))
     pair.a.replicate_from(pair.b)
     assert pair.are_equal()
     assert pair.a.dialog().record().owner_node == 2
@@ -148,9 +148,9 @@ def test_peer_matches_retransmitted_invite_to_dialog(pair):
 
 def test_2xx_may_arrive_at_other_node(pair):
     pair.ringing()
-    found = pair.b.tracker.match_invite(response(200), b"z9hG4bKx")
-    assert found is not None
-    found.on_answer(response(200), b"s:2", b"")
+    matched = pair.b.tracker.match_invite(response(200), b"z9hG4bKx")
+    assert matched is not None
+    matched.on_answer(response(200), b"s:2", b"")
     assert pair.b.table.count_early_and_active() == (0, 1)
     # the first node has not learned of the answer and times the call out
     pair.a.pass_time(60_000)
@@ -164,9 +164,9 @@ def test_2xx_may_arrive_at_other_node(pair):
 
 def test_worker_change_conflicts_with_replicated_change(pair):
     dialog = pair.up()
-    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
-    assert found is not None
-    found.on_bye_response(2, 200)
+    matched = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert matched is not None
+    matched.on_bye_response(2, 200)
     pair.a.replicate_from(pair.b)
     # a worker of the first node still holds the old state of the call
     dialog.callee_leg_offset, dialog.from_caller = at.RECORD_HEADER_BYTES, True
@@ -177,21 +177,21 @@ def test_worker_change_conflicts_with_replicated_change(pair):
 
 def test_late_bye_response_does_not_change_tombstone(pair):
     pair.up()
-    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
-    assert found is not None
+    matched = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert matched is not None
     pair.a.dialog().end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     pair.a.sweep_to_tombstone()
     assert pair.b.replicate_from(pair.a)
-    assert not found.on_bye_response(2, 200)
-    found.on_ack()
-    found.on_in_dialog_request(in_dialog_request(b"INFO", 9))
+    assert not matched.on_bye_response(2, 200)
+    matched.on_ack()
+    matched.on_in_dialog_request(in_dialog_request(b"INFO", 9))
     assert pair.are_equal()
 
 
 def test_callee_leg_is_found_after_peer_reorders_legs(pair):
     dialog = pair.up()
-    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
-    assert found is not None
+    matched = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert matched is not None
 
     def reorder(record: DialogRecord) -> bool:
         record.callees.insert(0, Leg(b"other", b"sip:c@192.0.2.3", state=DialogState.DELETED))
@@ -199,9 +199,9 @@ def test_callee_leg_is_found_after_peer_reorders_legs(pair):
 
     assert dialog.edit_record(reorder)
     pair.b.replicate_from(pair.a)
-    assert found.on_bye_response(2, 200)
-    assert [leg.cseq for leg in found.record().callees] == [0, 0]
-    assert [leg.caller_cseq for leg in found.record().callees] == [0, 2]
+    assert matched.on_bye_response(2, 200)
+    assert [leg.cseq for leg in matched.record().callees] == [0, 0]
+    assert [leg.caller_cseq for leg in matched.record().callees] == [0, 2]
 
 
 def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
@@ -293,9 +293,9 @@ def test_cdr_is_finalized_once(pair):
 
 def test_record_that_peer_would_reject_is_not_sent(pair):
     dialog = pair.up()
-    odd = replace(dialog.record(), from_uri=b"sip:a\x01@b")
-    payload = encode(odd)
-    assert pair.a.table.commit(KEY, dialog.commit_stamp, payload, odd.next_check_at, 0)
+    invalid = replace(dialog.record(), from_uri=b"sip:a\x01@b")
+    payload = encode(invalid)
+    assert pair.a.table.commit(KEY, dialog.commit_stamp, payload, invalid.next_check_at, 0)
     assert pair.a.body() is None
     assert pair.a.adapter.body_to_replicate(b"no key of a call", dialog.encoded_record) is None
     assert pair.a.process_table.counters(1).get(ids.CORRUPT_RECORDS) == 2
@@ -362,19 +362,19 @@ def test_store_replicates_and_scans_both_tables(pair, tmp_path):
     for number in range(40):
         assert pair.a.tracker.create(invite(number), b"s:1") is not None
         assert location.table.commit(b"u%d@example.com" % number, 0, encode_bindings([phone]), 0, 1)
-    telling = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
-    telling.begin_collecting_changes(0)
-    assert store.read_changes(1_000, 0, telling) == telling.change_count == 80
+    encoder = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
+    encoder.begin_collecting_changes(0)
+    assert store.read_changes(1_000, 0, encoder) == encoder.change_count == 80
     for limit in (7, 1_000):
         tables = [
             table for batch in iter_batches(store.scan_records, limit) for table, _, _ in batch
         ]
         assert Counter(tables) == {LOCATION: 40, DIALOGS: 40}
-    for hidden, shown in (({LOCATION}, {DIALOGS: 40}), (set(), {LOCATION: 40, DIALOGS: 40})):
-        store.exclude_tables(hidden)
+    for excluded, expected in (({LOCATION}, {DIALOGS: 40}), (set(), {LOCATION: 40, DIALOGS: 40})):
+        store.exclude_tables(excluded)
         records = [record for batch in iter_batches(store.scan_records, 1_000) for record in batch]
-        assert Counter(table for table, _, _ in records) == shown
+        assert Counter(table for table, _, _ in records) == expected
         for table, key, _ in [(LOCATION, b"gone", b""), *records]:
             ring.append_change(table, key)
-        assert store.read_changes(7, 0, telling) == 7
-        assert store.read_changes(1_000, 0, telling) == len(records) + (not hidden) - 7
+        assert store.read_changes(7, 0, encoder) == 7
+        assert store.read_changes(1_000, 0, encoder) == len(records) + (not excluded) - 7

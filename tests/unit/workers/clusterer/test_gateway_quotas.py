@@ -133,11 +133,11 @@ def test_calls_are_limited_to_quota(node):
 
 def test_quota_update_is_retried_after_lock_timeout(node):
     """While the lock is held elsewhere, the previous quota applies."""
-    members, place = node.members, gateway_quota_key(b"north")
+    members, quota_key = node.members, gateway_quota_key(b"north")
     node.channel_counters.set_quota(b"north", 5)
     assert [node.enter(number) for number in range(2)] == [True, True]
     stripe_at = (
-        layout.HEADER_BYTES + (members.hash_profile_key(place) & 255) * layout.CACHE_LINE_BYTES
+        layout.HEADER_BYTES + (members.hash_profile_key(quota_key) & 255) * layout.CACHE_LINE_BYTES
     )
     members.arena.lock(stripe_at)
     try:
@@ -177,8 +177,8 @@ def test_unlimited_gateway_has_no_quota(node):
 def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
     """Otherwise the workers would keep applying the old quota."""
     node.channel_counters.set_quota(b"north", 5)
-    usual = {"north": {"uri": "sip:192.0.2.50"}}
-    sets = {"carriers": GatewaySetSettings.model_validate({"members": usual})}
+    unlimited = {"north": {"uri": "sip:192.0.2.50"}}
+    sets = {"carriers": GatewaySetSettings.model_validate({"members": unlimited})}
     node.child.config = node.child.config.model_copy(update={"gateways": sets})
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
@@ -197,8 +197,8 @@ def test_load_balancer_resources_have_separate_quotas(node):
     assert [*entry.resource_limits.values()] == [4, 2]
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
         assert node.members.join(GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
-    shown = gateways.GatewayCommands(node.child)._format_resources(entry)
-    assert {each["name"]: each["load"] for each in shown} == {"pstn": 2, "transcoding": 1}
+    resources = gateways.GatewayCommands(node.child)._format_resources(entry)
+    assert {each["name"]: each["load"] for each in resources} == {"pstn": 2, "transcoding": 1}
 
 
 def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
@@ -209,8 +209,8 @@ def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
     survey, north, left = GatewayCallScan(node.members, LOCAL_NODE), frozenset({b"north"}), []
     # so one pass covers 950 of 1,000 members
     monkeypatch.setattr(GatewayCallScan, "MEMBERS_PER_BATCH", 19)
-    for gone, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
-        assert survey.tick(north, frozenset(gone), 0.0) == is_known
+    for departed, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
+        assert survey.tick(north, frozenset(departed), 0.0) == is_known
     monkeypatch.undo()
     for number in range(3):
         left.append(survey.orphaned_call_count_by_gateway[b"north"])
@@ -370,9 +370,11 @@ def test_restarted_node_resumes_known_gateway_state(child, berlin, lines):
     berlin.tick()
     berlin.find(down=True)
     berlin.tick()
-    for node, by in ((1, "this node, before its restart"), (2, "another node")):
+    for node, source in ((1, "this node, before its restart"), (2, "another node")):
         assert Site(child, node, "berlin").tick() == 1
-        assert f'gateway is down gateway=north reason="no answer" found_by="{by}"' in lines.pop()
+        assert (
+            f'gateway is down gateway=north reason="no answer" found_by="{source}"' in lines.pop()
+        )
     other = Site(child, 2, "berlin")
     other.tick(), berlin.find(down=False), berlin.tick(), other.tick()
     assert "gateway is up again gateway=north" in lines[-1]
@@ -397,10 +399,13 @@ def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
 
 
 def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
-    page, said = SharedClusterState.create(None, 2, ["vip"]), SharedByteString.create(None, 1 << 16)
-    child.tables = replace(child.tables, cluster=page, cluster_status=said)
+    page, status = (
+        SharedClusterState.create(None, 2, ["vip"]),
+        SharedByteString.create(None, 1 << 16),
+    )
+    child.tables = replace(child.tables, cluster=page, cluster_status=status)
     sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
-    found = []
+    results = []
     sites[1].tick()
     assert sites[1].timekeeper._this_node_sends_pings, (
         "pings until the clusterer has reported a state"
@@ -408,18 +413,18 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
     sites[1] = Site(child, 12, "berlin")
     for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
-        clusters = [{"status": {"peers": some}} for some in (peers[:1], peers[1:])]
-        said.write(orjson.dumps({"clusters": clusters}))
+        clusters = [{"status": {"peers": subset}} for subset in (peers[:1], peers[1:])]
+        status.write(orjson.dumps({"clusters": clusters}))
         for each in sites:
             each.seconds += 60
             each.tick()
-        found.append([each.timekeeper._this_node_sends_pings for each in sites])
-        if len(found) == 2:
+        results.append([each.timekeeper._this_node_sends_pings for each in sites])
+        if len(results) == 2:
             assert [each.timekeeper._ping_sequence_number > 0 for each in sites][1:] == [
                 False,
                 True,
             ], "only the pinging node sends pings"
-    assert found[1:] == [[True, False, True], [True, True, True]]
+    assert results[1:] == [[True, False, True], [True, True, True]]
     first = sites[0]
     first.child.config = with_setting(first.child.config, "dialog", "sharing_tag", "vip")
     first.tick()
@@ -430,42 +435,42 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
 
 
 def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkeypatch):
-    asked = []
+    pings = []
     berlin.tick()
-    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: pings.append(berlin.seconds))
     row = berlin.table.find_row(b"north")
     health.record_gateway_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
     berlin.tick()
-    assert asked == []
+    assert pings == []
     berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, health.FAILURES_BEFORE_FASTER_PINGS)
     berlin.tick()
-    assert len(asked) == 1
+    assert len(pings) == 1
     (group,) = berlin.timekeeper._gateway_definitions.gateway_sets.values()
     for enabled, queries in ((False, 1), (True, 2)):
         set_enabled_override(group.members[0], enabled, berlin.timekeeper._state_store, WALL)
         berlin.tick()
-        assert len(asked) == queries
+        assert len(pings) == queries
 
 
 def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
-    heard = [False, True, False]
-    monkeypatch.setattr(module, "send_to_worker_of_call", lambda *_: heard.pop(0))
+    accepted = [False, True, False]
+    monkeypatch.setattr(module, "send_to_worker_of_call", lambda *_: accepted.pop(0))
     berlin.seconds = 60
     for _ in range(3):
         berlin.tick()
-    assert heard == [False]
+    assert accepted == [False]
 
 
 def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
     """Each ping has a unique Call-ID, across nodes and restarts."""
-    asked: list[bytes] = []
+    pings: list[bytes] = []
     monkeypatch.setattr(
-        module, "send_to_worker_of_call", lambda *told: asked.append(told[-1]) or True
+        module, "send_to_worker_of_call", lambda *message: pings.append(message[-1]) or True
     )
     members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
     members["b"] = {"south": MEMBERS["south"]}
     sets = {name: GatewaySetSettings(members=each) for name, each in members.items()}
-    names, found = (b"north", b"south"), []
+    names, results = (b"north", b"south"), []
     for node, now in ((1, 60.0), (2, 60.0), (2, 61.0)):
         site, table = Site(child, node, "berlin"), GatewayTable.create(None, 2)
         site.child.tables = replace(child.tables, gateways=table)
@@ -474,9 +479,9 @@ def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
         for row in rows if node == 1 else ():
             health.set_gateway_health(table, row, True, b"no answer", WALL)
         GatewayHealthMonitor(site.child).tick(now, WALL)
-        found += [table.read_u32(row, IS_DOWN_FIELD) for row in rows]
-    call_ids, gateways = zip(*(each.split(b"\0") for each in asked), strict=True)
-    assert (len({*call_ids}), gateways, found) == (6, names * 3, [1] * 6)
+        results += [table.read_u32(row, IS_DOWN_FIELD) for row in rows]
+    call_ids, gateways = zip(*(each.split(b"\0") for each in pings), strict=True)
+    assert (len({*call_ids}), gateways, results) == (6, names * 3, [1] * 6)
 
 
 def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
@@ -490,8 +495,8 @@ def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
 
 
 def test_pings_per_tick_are_limited(berlin, monkeypatch):
-    asked = []
-    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    pings = []
+    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: pings.append(berlin.seconds))
     monkeypatch.setattr(module, "MAX_PINGS_PER_TICK", 3)
     berlin.tick()
     ((name, group),) = berlin.timekeeper._gateway_definitions.gateway_sets.items()
@@ -502,29 +507,29 @@ def test_pings_per_tick_are_limited(berlin, monkeypatch):
         berlin.timekeeper._gateway_definitions, "reload_if_changed", lambda _sets: None
     )
     berlin.find(down=True)
-    asked.clear()
+    pings.clear()
     berlin.seconds += 60
     berlin.tick()
-    assert len(asked) == 3
+    assert len(pings) == 3
     berlin.timekeeper._gateway_definitions.gateway_sets = {name: replace(group, probe_interval_s=0)}
     berlin.seconds += 60
     berlin.tick()
-    assert len(asked) == 3
+    assert len(pings) == 3
 
 
 def test_gateway_with_recent_traffic_is_not_pinged(berlin, monkeypatch):
-    asked = []
+    pings = []
     berlin.tick()
-    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    monkeypatch.setattr(berlin.timekeeper, "_send_ping", lambda *_: pings.append(berlin.seconds))
     row = berlin.table.find_row(b"north")
     for _ in range(40):
         health.record_gateway_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
         berlin.tick()
-    assert asked == []
+    assert pings == []
     last = berlin.seconds
     for _ in range(20):
         berlin.tick()
-    assert asked[0] - last in (28, 30), "after the ping interval of its gateway set"
+    assert pings[0] - last in (28, 30), "after the ping interval of its gateway set"
 
 
 def test_no_pings_until_streams_process_is_ready(berlin):
@@ -532,30 +537,30 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     north = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
     berlin.child.config = berlin.child.config.model_copy(update={"gateways": sets})
-    flow, row, asked = SimpleNamespace(state=0), berlin.table.find_row(b"north"), []
+    flow, row, pings = SimpleNamespace(state=0), berlin.table.find_row(b"north"), []
     berlin.child.stream_tables = SimpleNamespace(
         flow_tables=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
     )
     for flow.state in (0, STREAMS_PROCESS_ACCEPTING, 0):
         berlin.seconds += 60
         berlin.tick()
-        asked.append(
+        pings.append(
             (
                 berlin.timekeeper._ping_sequence_number,
                 berlin.table.read_u32(row, REGISTER_CSEQ_FIELD) > 0,
             )
         )
-    assert asked == [(0, False), (1, True), (2, True)]
+    assert pings == [(0, False), (1, True), (2, True)]
     assert berlin.table.read_u64(row, REGISTERED_AT_FIELD) == WALL // 1_000 + 124
     berlin.child.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
     berlin.child.config = with_setting(berlin.child.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
-    found = (
+    results = (
         berlin.timekeeper._ping_sequence_number,
         berlin.table.read_u32(row, REGISTRATION_STATE_FIELD),
     )
-    assert found == (2, STATE_NOT_REGISTERED), "a standby node sends nothing either"
+    assert results == (2, STATE_NOT_REGISTERED), "a standby node sends nothing either"
 
 
 def test_state_change_is_published_again_after_lock_timeout(child, berlin):
@@ -572,16 +577,16 @@ def test_state_change_is_published_again_after_lock_timeout(child, berlin):
 
 
 def test_enable_command_applies_until_configured_state_changes(child):
-    known = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
+    states = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
     for before, expected, now in product((True, False), repeat=3):
-        set_enabled_override(GatewayEntry("north", "", before), expected, known, WALL)
-        found = is_gateway_enabled(GatewayEntry("north", "", now), known)
-        assert found == (expected if now == before else now)
+        set_enabled_override(GatewayEntry("north", "", before), expected, states, WALL)
+        results = is_gateway_enabled(GatewayEntry("north", "", now), states)
+        assert results == (expected if now == before else now)
 
 
 def test_command_superseded_by_configuration_does_not_return(child):
-    known = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
-    timekeeper, table, found = GatewayHealthMonitor(child), child.tables.gateways, []
+    states = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
+    timekeeper, table, results = GatewayHealthMonitor(child), child.tables.gateways, []
     row = table.find_or_allocate_row(b"north", NOW)
     steps = [
         (True, False),
@@ -591,28 +596,28 @@ def test_command_superseded_by_configuration_does_not_return(child):
         (False, None),
         (False, True),
     ]
-    for turn, (described, command) in enumerate(steps):
-        members = {"north": {"uri": "sip:192.0.2.50", "enabled": described}}
+    for index, (configured, command) in enumerate(steps):
+        members = {"north": {"uri": "sip:192.0.2.50", "enabled": configured}}
         sets = {"a": GatewaySetSettings.model_validate({"probe": 0, "members": members})}
         child.config = child.config.model_copy(update={"gateways": sets})
         if command is not None:
-            set_enabled_override(GatewayEntry("north", "", described), command, known, WALL)
-        timekeeper.tick(60.0 * turn, WALL)
-        found.append(not table.is_disabled(row))
-    assert found == [False, False, True, False, False, True]
+            set_enabled_override(GatewayEntry("north", "", configured), command, states, WALL)
+        timekeeper.tick(60.0 * index, WALL)
+        results.append(not table.is_disabled(row))
+    assert results == [False, False, True, False, False, True]
 
 
 def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
-    known = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
+    states = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
     source = GatewayDefinitionSource(Path(), child.tables.gateways)
     source.table_data = {"carriers": {name: [False, False, "", []] for name in "ab"}}
-    set_enabled_override(GatewayEntry("#a", "", True), False, known, WALL)
-    known.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
+    set_enabled_override(GatewayEntry("#a", "", True), False, states, WALL)
+    states.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
     assert [
         each.gateway_or_node_key[-1]
-        for each in find_outdated_enable_overrides(source, known, set(), WALL)
+        for each in find_outdated_enable_overrides(source, states, set(), WALL)
     ] == [b"#a"]
-    assert [is_gateway_enabled(each, known) for each in source.carriers] == [False, False]
+    assert [is_gateway_enabled(each, states) for each in source.carriers] == [False, False]
 
 
 def test_dispatcher_priorities_only_order_failover(node):
@@ -627,20 +632,20 @@ def test_dispatcher_priorities_only_order_failover(node):
 
 
 def test_rules_are_active_within_their_time_recurrence():
-    holds = {0: False, 1: True}
-    book = SimpleNamespace(
-        is_time_window_active=holds.__getitem__, set_time_window_active=holds.__setitem__
+    is_active = {0: False, 1: True}
+    route_table = SimpleNamespace(
+        is_time_window_active=is_active.__getitem__, set_time_window_active=is_active.__setitem__
     )
     daily = "UTC|20260101T120000||PT2H|DAILY"
     source: Any = SimpleNamespace(snapshot=None, table_data={"times": [daily, f"!({daily})"]})
-    timekeeper, found = TimerecFlagUpdater(), []
+    timekeeper, results = TimerecFlagUpdater(), []
     timekeeper.update_active_flags(source, NOW)
-    assert holds == {0: False, 1: True}
-    source.snapshot = book
+    assert is_active == {0: False, 1: True}
+    source.snapshot = route_table
     for hour in (11, 12, 13, 14):
         timekeeper.update_active_flags(source, NOW - NOW % 86_400 + 3_600 * hour)
-        found.append((holds[0], holds[1]))
-    assert found == [(False, True), (True, False), (True, False), (False, True)]
+        results.append((is_active[0], is_active[1]))
+    assert results == [(False, True), (True, False), (True, False), (False, True)]
 
 
 # -- `ds_reload` while an earlier load is in progress ---------------------------------------------
@@ -682,9 +687,9 @@ def test_reload_is_not_satisfied_by_earlier_load(child, monkeypatch):
     commands = gateways.GatewayCommands(child)
     assert commands.ds_reload() == commands.reg_reload() == "OK"
     assert child.tables.gateways.snapshot_generation == 3
-    for which in ("aor", "contact", "registrar"):
+    for field in ("aor", "contact", "registrar"):
         with pytest.raises(CommandError, match="No such registrant in database"):
-            commands.reg_reload(**{which: "sip:x"})
+            commands.reg_reload(**{field: "sip:x"})
 
 
 def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypatch):
@@ -692,13 +697,13 @@ def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypa
     # so that no other gateway takes its row
     child.tables.gateways.find_or_allocate_row(b"north", 2**32 - 1)
     child.config = child.config.model_copy(update={"gateways": child.config.gateways | SETS})
-    storage, commands, found = Storage(child), gateways.GatewayCommands(child), []
+    storage, commands, results = Storage(child), gateways.GatewayCommands(child), []
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
     for order in (lambda: commands.lb_resize("north", "calls", 3), commands.lb_reload):
         assert order() == "OK"
-        found.append(commands.lb_list()["Destinations"][0]["Resources"][0]["max"])
-    assert found == [3, 30]
+        results.append(commands.lb_list()["Destinations"][0]["Resources"][0]["max"])
+    assert results == [3, 30]
 
 
 # -- Scheduling of OPTIONS pings -------------------------------------------------------------------
@@ -709,7 +714,7 @@ SUSPECT_PING_TIMES = [*range(60), *range(69, 130, 10)]  # every second for a min
 
 
 @pytest.mark.parametrize(
-    ("entry", "interval", "down", "heard_s", "asked"),
+    ("entry", "interval", "down", "last_response_s", "expected"),
     [
         ({}, 60, 0, 0, EACH_MINUTE),
         ({}, 60, 0, 1_050, [110]),  # a call has shown that the gateway is up
@@ -722,24 +727,24 @@ SUSPECT_PING_TIMES = [*range(60), *range(69, 130, 10)]  # every second for a min
     ],
 )
 def test_gateway_is_pinged_when_no_traffic_shows_its_state(
-    node, entry, interval, down, heard_s, asked
+    node, entry, interval, down, last_response_s, expected
 ):
     timekeeper, north = (
         GatewayHealthMonitor(node.child),
         GatewayEntry("north", "sip:192.0.2.50", **entry),
     )
-    node.gateways.write_u64(node.row, LAST_RESPONSE_AT_FIELD, heard_s * 1_000)
+    node.gateways.write_u64(node.row, LAST_RESPONSE_AT_FIELD, last_response_s * 1_000)
 
-    def play(down: int, began: float) -> list[int]:
+    def play(down: int, started_at: float) -> list[int]:
         node.gateways.write_u32(node.row, IS_DOWN_FIELD, down)
-        found = []
+        results = []
         for second in range(130):
-            if timekeeper._is_ping_due(north, interval, began + second):
-                timekeeper._send_ping(north, began + second)
-                found.append(second)
-        return found
+            if timekeeper._is_ping_due(north, interval, started_at + second):
+                timekeeper._send_ping(north, started_at + second)
+                results.append(second)
+        return results
 
-    assert play(down, 1_000.0) == asked
-    if asked == SUSPECT_PING_TIMES:
+    assert play(down, 1_000.0) == expected
+    if expected == SUSPECT_PING_TIMES:
         play(0, 2_000.0)
-        assert play(1, 3_000.0) == asked, "the gateway has been up in between"
+        assert play(1, 3_000.0) == expected, "the gateway has been up in between"

@@ -24,8 +24,8 @@ def settle(own: NodeImpairmentSeverity, peer: NodeImpairmentSeverity) -> int:
 
 
 def test_only_a_serving_node_with_a_healthier_peer_gives_way():
-    giving_way = {pair for pair in product(NodeImpairmentSeverity, repeat=2) if settle(*pair)}
-    assert giving_way == {(PARTIAL, NONE), (TOTAL, NONE), (TOTAL, PARTIAL)}
+    handing_over = {pair for pair in product(NodeImpairmentSeverity, repeat=2) if settle(*pair)}
+    assert handing_over == {(PARTIAL, NONE), (TOTAL, NONE), (TOTAL, PARTIAL)}
 
 
 @pytest.mark.parametrize("peers", [{}, {2: PARTIAL}, {2: STOPPING}])
@@ -40,8 +40,8 @@ def test_handover_that_no_peer_accepts_is_withdrawn_and_retried_later():
     decision = FailoverDecider()
     gave_up_at = FAILOVER_DELAY_MS + PEER_TAKEOVER_TIMEOUT_MS
     times = range(0, gave_up_at + FAILOVER_RETRY_DELAY_MS + 1, 1_000)
-    giving_way = [now for now in times if decision.update(TOTAL, {2: NONE}, False, now)]
-    assert giving_way == [
+    handing_over = [now for now in times if decision.update(TOTAL, {2: NONE}, False, now)]
+    assert handing_over == [
         *range(FAILOVER_DELAY_MS, gave_up_at, 1_000),
         gave_up_at + FAILOVER_RETRY_DELAY_MS,
     ]

@@ -24,28 +24,28 @@ from workers.clusterer.process import (
 )
 
 
-def poll_times(pacing: ReplicationLoopPacer, asked: list[int]) -> list[int]:
-    """Return the times at which polls run when they are requested at the times in `asked`."""
-    found: list[int] = []
-    for moment in asked:
-        now = max(moment, pacing.next_tick_at, found[-1] if found else 0)
+def poll_times(pacing: ReplicationLoopPacer, requested_at: list[int]) -> list[int]:
+    """Return the times at which polls run when they are requested at the times in `requested_at`."""
+    times: list[int] = []
+    for moment in requested_at:
+        now = max(moment, pacing.next_tick_at, times[-1] if times else 0)
         pacing.on_tick(now)
-        found.append(now)
-    return found
+        times.append(now)
+    return times
 
 
 def test_idle_period_allows_burst_then_one_poll_per_millisecond():
-    found = poll_times(ReplicationLoopPacer(), [1_000] * 10)
+    times = poll_times(ReplicationLoopPacer(), [1_000] * 10)
     saved = TICK_BURST_ALLOWANCE_MS // MIN_TICK_INTERVAL_MS + 1
-    assert found[:saved] == [1_000] * saved
-    assert found[saved:] == [1_000 + MIN_TICK_INTERVAL_MS * n for n in range(1, 11 - saved)]
+    assert times[:saved] == [1_000] * saved
+    assert times[saved:] == [1_000 + MIN_TICK_INTERVAL_MS * n for n in range(1, 11 - saved)]
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=80).map(sorted))
-def test_polls_never_exceed_burst_plus_one_per_millisecond(asked):
-    found = poll_times(ReplicationLoopPacer(), asked)
-    for begin, first in enumerate(found):
-        for count, last in enumerate(found[begin:], 1):
+def test_polls_never_exceed_burst_plus_one_per_millisecond(requested_at):
+    times = poll_times(ReplicationLoopPacer(), requested_at)
+    for begin, first in enumerate(times):
+        for count, last in enumerate(times[begin:], 1):
             assert count <= (last - first + TICK_BURST_ALLOWANCE_MS) // MIN_TICK_INTERVAL_MS + 1
 
 
@@ -56,31 +56,31 @@ def test_early_polls_do_not_postpone_next_poll_further():
     assert pacing.next_tick_at == 5_000 + MIN_TICK_INTERVAL_MS
 
 
-@pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
-def test_clusterer_polls_often_for_sources_without_wakeup(why):
-    config = SimpleNamespace(cluster=SimpleNamespace(from_database=why == "database"))
+@pytest.mark.parametrize("source", ["", "database", "bus", "history", "cluster", "log", "records"])
+def test_clusterer_polls_often_for_sources_without_wakeup(source):
+    config = SimpleNamespace(cluster=SimpleNamespace(from_database=source == "database"))
     calm = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(log_events=[]))
-    wire = SimpleNamespace(log_events=["node up"] * (why == "log"))
+    wire = SimpleNamespace(log_events=["node up"] * (source == "log"))
     process: Any = SimpleNamespace(
-        replicated_record_count=5 + (why == "records"),
+        replicated_record_count=5 + (source == "records"),
         record_count_at_last_report=5,
         child=SimpleNamespace(config=config),
-        bus=SimpleNamespace(has_failed_send=why == "bus"),
-        history_event_relay=SimpleNamespace(has_backlog=why == "history"),
-        clusters={1: calm, 2: SimpleNamespace(is_idle=why != "cluster", outbox=wire)},
+        bus=SimpleNamespace(has_failed_send=source == "bus"),
+        history_event_relay=SimpleNamespace(has_backlog=source == "history"),
+        clusters={1: calm, 2: SimpleNamespace(is_idle=source != "cluster", outbox=wire)},
     )
-    assert ClustererProcess.is_idle.fget(process) == (not why)
+    assert ClustererProcess.is_idle.fget(process) == (not source)
 
 
-@pytest.mark.parametrize(("waiting", "taken"), [(0, 0), (8, 8), (20, 20), (999, 32)])
-def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, taken, monkeypatch):
+@pytest.mark.parametrize(("waiting", "expected"), [(0, 0), (8, 8), (20, 20), (999, 32)])
+def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, expected, monkeypatch):
     """Reading eight frames takes 5 ms."""
     frames, clock = iter([bytes(44)] * waiting), iter(range(1_005, 9_000, 5))
     monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: next(clock))
     bus = SimpleNamespace(receive=lambda limit, _: [*islice(frames, limit)], counters=Counter())
     process: Any = SimpleNamespace(bus=bus, clusters={})
-    came = ClustererProcess.receive_frames(process, 1_000, ())
-    assert (came, bus.counters["bad_frames"]) == (taken > 0, taken)
+    received = ClustererProcess.receive_frames(process, 1_000, ())
+    assert (received, bus.counters["bad_frames"]) == (expected > 0, expected)
 
 
 def test_clusterer_naps_after_busy_iteration():
@@ -113,11 +113,11 @@ def test_clusterer_naps_after_busy_iteration():
 
 def test_long_iteration_is_detected_for_yielding_cpu():
     pacing = ReplicationLoopPacer()
-    found = []
+    results = []
     for used_ns in (YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS - 1, 2 * YIELD_AFTER_CPU_NS):
         pacing.batch_sleep_ms(0, 0, used_ns)
-        found.append(pacing.last_iteration_exceeded_cpu_limit)
-    assert found == [False, True, False]
+        results.append(pacing.last_iteration_exceeded_cpu_limit)
+    assert results == [False, True, False]
 
 
 def test_nap_duration_is_limited():

@@ -80,14 +80,14 @@ def test_unread_local_change_is_replicated_after_merge(pair, removed):
     stable = pair.nodes[1].cluster.replication.fully_replicated_until_ms
     pair.run(50)
     expected = [URI_B] if removed else [URI_A, URI_B, C[1:-1]]
-    here = {ALICE: expected, b"carol@example.com": [C[1:-1]]}
-    assert pair.users(1) == pair.users(2) == here
+    local_users = {ALICE: expected, b"carol@example.com": [C[1:-1]]}
+    assert pair.users(1) == pair.users(2) == local_users
     assert pair.nodes[1].cluster.replication.fully_replicated_until_ms > stable
     assert_converged(pair)
 
 
-@pytest.mark.parametrize("how", ["unregister", "star", "ul_rm", "ul_rm_contact"])
-def test_a_late_registration_does_not_come_back(pair, how):
+@pytest.mark.parametrize("removal", ["unregister", "star", "ul_rm", "ul_rm_contact"])
+def test_a_late_registration_does_not_come_back(pair, removal):
     """Node 2 refreshes the binding, and node 1 removes it before the refresh arrives."""
     pair.register(1, b"alice", A)
     pair.run(50)
@@ -95,11 +95,11 @@ def test_a_late_registration_does_not_come_back(pair, how):
     pair.register(2, b"alice", A)  # a refresh that is still in flight
     pair.run(30)
     editor = pair.editor(1)
-    if how == "unregister":
+    if removal == "unregister":
         pair.register(1, b"alice", A, expires=0)
-    elif how == "star":
+    elif removal == "star":
         pair.register(1, b"alice", b"*", expires=0)
-    elif how == "ul_rm":
+    elif removal == "ul_rm":
         assert editor.remove_aor(ALICE, pair.wall)
     else:
         assert editor.remove_contact(ALICE, URI_A, pair.wall // 1_000, pair.wall)
@@ -122,15 +122,15 @@ def test_contact_is_removed_at_node_that_has_not_received_it(pair):
     assert_converged(pair)
 
 
-@pytest.mark.parametrize("known", [0, 1])
-def test_wildcard_removes_contacts_not_yet_replicated(pair, known):
-    if known:
+@pytest.mark.parametrize("replicated", [0, 1])
+def test_wildcard_removes_contacts_not_yet_replicated(pair, replicated):
+    if replicated:
         pair.register(1, b"alice", B)
         pair.run(50)
     pair.held = []
     pair.register(2, b"alice", A)
     pair.run(30)
-    assert pair.users(1) == ({ALICE: [URI_B]} if known else {})
+    assert pair.users(1) == ({ALICE: [URI_B]} if replicated else {})
     pair.register(1, b"alice", b"*", expires=0)
     pair.run(30)
     pair.release()
@@ -324,8 +324,8 @@ def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
     node.store.merge_peer_record(LOCATION, ALICE, record(expires=77), ExpiryCutoffs(1, 10, 0, 0))
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((1, 1), 77)
-    gone = record(version=600_000 << 16, flags=TOMBSTONE_FLAG, expires=1)
-    node.store.merge_peer_record(LOCATION, ALICE, gone, ExpiryCutoffs(1, 10, 0, 0))
+    tombstone = record(version=600_000 << 16, flags=TOMBSTONE_FLAG, expires=1)
+    node.store.merge_peer_record(LOCATION, ALICE, tombstone, ExpiryCutoffs(1, 10, 0, 0))
     assert (node.table.count_aors_and_bindings(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
 
 

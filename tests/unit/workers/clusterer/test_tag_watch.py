@@ -63,10 +63,10 @@ class Node:
 
 
 @pytest.fixture
-def kernel(monkeypatch: pytest.MonkeyPatch) -> FakeAddressWatcher:
-    made = FakeAddressWatcher()
-    monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda: made)
-    return made
+def address_watcher(monkeypatch: pytest.MonkeyPatch) -> FakeAddressWatcher:
+    fake = FakeAddressWatcher()
+    monkeypatch.setattr(module, "NetlinkAddressWatcher", lambda: fake)
+    return fake
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ ACTIVE_HERE = SharingTagState(activation_epoch=5 << 16 | LOCAL_NODE, active_node
 
 
 @pytest.mark.parametrize(
-    ("tag", "here", "was_here", "decision"),
+    ("tag", "is_local", "was_local", "decision"),
     [
         (SharingTagState(), False, None, None),
         (SharingTagState(), True, None, True),  # a fresh start on the node that has the address
@@ -98,29 +98,29 @@ ACTIVE_HERE = SharingTagState(activation_epoch=5 << 16 | LOCAL_NODE, active_node
         (ACTIVE_HERE, False, None, False),  # the address left while no clusterer was running
     ],
 )
-def test_a_tag_follows_its_address(tag, here, was_here, decision):
-    assert decide_tag_state(tag, LOCAL_NODE, here, was_here) is decision
+def test_a_tag_follows_its_address(tag, is_local, was_local, decision):
+    assert decide_tag_state(tag, LOCAL_NODE, is_local, was_local) is decision
 
 
-def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel):
+def test_tag_is_activated_and_released_with_its_address(trio, log, lines, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     node.start({2: ManualCluster(tags=()).clusters[LOCAL_NODE], 1: trio.clusters[LOCAL_NODE]})
-    assert node.watch.address_watch_fd == kernel.fd
+    assert node.watch.address_watch_fd == address_watcher.fd
     assert not node.tick()
-    kernel.local_addresses.add(VIP)
+    address_watcher.local_addresses.add(VIP)
     assert node.tick()
     assert not node.tick()
     assert node.is_active
-    kernel.local_addresses.clear()
+    address_watcher.local_addresses.clear()
     assert node.tick()
     assert not node.is_active
     assert trio.clusters[LOCAL_NODE].sharing_tags.get("vip").active_node == 0
-    told = [line.partition("virtual IP ")[2].strip() for line in lines]
-    assert told == [f"{what} address={VIP} tag=vip" for what in ("acquired", "lost")]
+    logged = [line.partition("virtual IP ")[2].strip() for line in lines]
+    assert logged == [f"{event} address={VIP} tag=vip" for event in ("acquired", "lost")]
     assert [line.split()[1] for line in lines] == ["notice", "warning"]
 
 
-def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
+def test_address_on_two_nodes_is_logged_once(trio, log, lines, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER))
     trio.run(500)
@@ -130,7 +130,7 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
         node.page.sharing_tag_epoch(b"vip")
         == trio.clusters[OTHER].sharing_tags.get("vip").activation_epoch
     )
-    kernel.local_addresses.add(VIP)
+    address_watcher.local_addresses.add(VIP)
     node.tick()
     assert "two nodes" not in "".join(lines), "the address has moved"
     trio.run(200)
@@ -141,16 +141,16 @@ def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
     trio.clusters[OTHER].deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER) + 2)
     trio.run(500)
     node.tick()
-    (told,) = [line for line in lines if "address is on two nodes" in line]
-    assert f"address={VIP} tag=vip node=2" in told
+    (logged,) = [line for line in lines if "address is on two nodes" in line]
+    assert f"address={VIP} tag=vip node=2" in logged
 
 
-def test_no_decision_during_netlink_dump(trio, log, kernel):
+def test_no_decision_during_netlink_dump(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
-    kernel.local_addresses.add(VIP)
+    address_watcher.local_addresses.add(VIP)
     node.tick()
-    kernel.local_addresses.clear()
-    kernel.is_complete = False
+    address_watcher.local_addresses.clear()
+    address_watcher.is_complete = False
     assert not node.tick()
     assert node.is_active
 
@@ -163,7 +163,7 @@ def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
         nodes.append(Node(number, trio, log, str(VIP)))
     node, two = nodes
 
-    def turns() -> tuple[bool, bool]:
+    def active_states() -> tuple[bool, bool]:
         trio.run(400)
         node.tick(), two.tick()
         trio.run(400)
@@ -171,20 +171,22 @@ def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
         return node.is_active, two.is_active
 
     kernels[0].local_addresses.add(VIP)
-    assert turns() == (True, False)
+    assert active_states() == (True, False)
     kernels[1].local_addresses.add(VIP)  # for a moment both have it
-    assert turns() == (False, True)
+    assert active_states() == (False, True)
     kernels[0].local_addresses.clear()
-    assert turns() == (False, True)
+    assert active_states() == (False, True)
     kernels[1].local_addresses.clear()
-    assert turns() == (False, False)
+    assert active_states() == (False, False)
 
 
 @pytest.mark.parametrize(
     ("says_so", "address", "takes_part"),
     [(True, "", True), (False, "", True), (True, str(VIP), True), (True, "", False)],
 )
-def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log, lines, kernel):
+def test_a_node_that_stops_hands_its_tags_over(
+    says_so, address, takes_part, log, lines, address_watcher
+):
     trio = ManualCluster(3)
     trio.run(3_000)
     nodes = {number: Node(number, trio, log, address) for number in (2, 3)}
@@ -210,19 +212,21 @@ def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log
     )
 
 
-def test_all_tags_of_all_clusters_are_watched(log, kernel):
+def test_all_tags_of_all_clusters_are_watched(log, address_watcher):
     names = ("idle", "kept", "near", "vip")
     second = ManualCluster(tags=names)
     node = Node(LOCAL_NODE, second, log)
     node.page = SharedClusterState.create(None, LOCAL_NODE, names, (1, 2))
-    node.page.set_sharing_tag_state(b"kept", WALL << 16 | LOCAL_NODE, True)  # set by the previous clusterer
-    further = ClusterMembershipSettings.model_validate(
+    node.page.set_sharing_tag_state(
+        b"kept", WALL << 16 | LOCAL_NODE, True
+    )  # set by the previous clusterer
+    second_cluster = ClusterMembershipSettings.model_validate(
         {"id": 2, "tags": {"near": {"address": str(VIP)}}}
     )
-    settings = node.config.cluster.model_copy(update={"further": (further,)})
+    settings = node.config.cluster.model_copy(update={"further": (second_cluster,)})
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({1: ManualCluster(tags=()).clusters[LOCAL_NODE], 2: second.clusters[LOCAL_NODE]})
-    kernel.local_addresses.add(VIP), node.tick()
+    address_watcher.local_addresses.add(VIP), node.tick()
     second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
     assert not node.watch.are_sharing_tags_settled
@@ -237,17 +241,19 @@ def test_all_tags_of_all_clusters_are_watched(log, kernel):
 def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
     trio = ManualCluster(3)
     trio.run(1_000)
-    heir, now = trio.clusters[3], trio.now
-    heir.membership.mark_down(1)
-    assert not is_successor_node(heir, 1, now)
-    known = heir.membership.peers[2]
-    heir.membership.on_heartbeat(2, known.last_heartbeat._replace(live_peers=()), now, trio.wall(3))
-    assert is_successor_node(heir, 1, now)
+    successor, now = trio.clusters[3], trio.now
+    successor.membership.mark_down(1)
+    assert not is_successor_node(successor, 1, now)
+    peer = successor.membership.peers[2]
+    successor.membership.on_heartbeat(
+        2, peer.last_heartbeat._replace(live_peers=()), now, trio.wall(3)
+    )
+    assert is_successor_node(successor, 1, now)
 
 
-def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
+def test_restarted_clusterer_keeps_tag_epoch(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
-    kernel.local_addresses.add(VIP)
+    address_watcher.local_addresses.add(VIP)
     node.tick()
     epoch = node.page.sharing_tag_epoch(b"vip")
     trio.boot(LOCAL_NODE)
@@ -260,9 +266,9 @@ def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
     assert node.is_active
 
 
-def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kernel):
+def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
-    kernel.local_addresses.add(VIP)
+    address_watcher.local_addresses.add(VIP)
     node.tick()
     trio.boot(LOCAL_NODE)
     tags = node.config.cluster.tags
@@ -271,7 +277,7 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
     node.start({})  # the database is unreachable
     node.tick()
     assert node.is_active
-    kernel.local_addresses.clear()
+    address_watcher.local_addresses.clear()
     epoch = node.page.sharing_tag_epoch(b"vip")
     node.tick(), node.tick()
     assert (node.is_active, node.page.sharing_tag_epoch(b"vip")) == (False, epoch)
@@ -279,7 +285,7 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
     node.clusters[1] = trio.clusters[LOCAL_NODE]
     node.tick()
     assert not node.is_active
-    kernel.local_addresses.add(VIP)
+    address_watcher.local_addresses.add(VIP)
     assert node.tick()
     assert node.is_active
 
@@ -287,7 +293,9 @@ def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kerne
 @pytest.mark.parametrize("holder", [LOCAL_NODE, OTHER, 0])
 def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, log):
     node = Node(LOCAL_NODE, trio, log)
-    epoch = trio.clusters[holder or LOCAL_NODE].activate_sharing_tag("vip", trio.now, WALL + trio.now)
+    epoch = trio.clusters[holder or LOCAL_NODE].activate_sharing_tag(
+        "vip", trio.now, WALL + trio.now
+    )
     if not holder:
         epoch = trio.clusters[LOCAL_NODE].deactivate_sharing_tag("vip", trio.now, WALL + trio.now)
     trio.run(500)
@@ -296,7 +304,10 @@ def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, l
     node.start()
     for _ in range(2):  # before and after it has received frames from its peer
         node.tick()
-        assert (node.is_active, node.page.sharing_tag_epoch(b"vip")) == (holder == LOCAL_NODE, epoch)
+        assert (node.is_active, node.page.sharing_tag_epoch(b"vip")) == (
+            holder == LOCAL_NODE,
+            epoch,
+        )
         assert trio.clusters[LOCAL_NODE].sharing_tags.get("vip").active_node == holder
         trio.run(3_000)
 
@@ -411,12 +422,12 @@ def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
     assert sizes == [4_096, 0, 4_096]
 
 
-def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
+def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, address_watcher):
     node = Node(LOCAL_NODE, trio, log, str(VIP))
     assert not node.watch.are_sharing_tags_settled, "the addresses have not been checked yet"
     node.tick()
     assert node.watch.are_sharing_tags_settled
-    kernel.local_addresses.add(VIP)
+    address_watcher.local_addresses.add(VIP)
     node.tick()
     trio.run(200)
     other = trio.clusters[OTHER]

@@ -62,19 +62,19 @@ class Node:
 
     def pending_change_count(self, limit: int) -> int:
         """Return the number of changes that the store has to replicate, or LOST."""
-        telling = self.cluster.replication.change_encoder
-        telling.begin_collecting_changes(0)
-        return self.store.read_changes(limit, 0, telling)
+        encoder = self.cluster.replication.change_encoder
+        encoder.begin_collecting_changes(0)
+        return self.store.read_changes(limit, 0, encoder)
 
     def users(self) -> dict[bytes, list[bytes]]:
         """Return the contact URIs of each registered AoR."""
-        found = {}
+        contacts = {}
         for key, _ in [row for rows in iter_batches(self.table.scan, 1_000) for row in rows]:
             targets = lookup(self.table, key, "", LATER)
             live = sorted(t.uri for t in targets)
             if live:
-                found[key] = live
-        return found
+                contacts[key] = live
+        return contacts
 
 
 class Pair:

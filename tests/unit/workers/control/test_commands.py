@@ -73,10 +73,10 @@ def test_binding_changed_by_command_gets_current_version(child, name, params):
     CommandRegistry(child).call(name, params)
     stored = decode(child.tables.location.read(b"alice@example.com"))
     assert max(version_milliseconds(binding.version) for binding in stored) >= began_ms
-    told = [
+    is_current = [
         HistoryEvent.decode(data).at_ms >= began_ms for *_, data in child.tables.events.pop_batch(9)
     ]
-    assert told == [True] * (name != "ul_add")
+    assert is_current == [True] * (name != "ul_add")
 
 
 @pytest.mark.parametrize("host", ["192.0.2.10", "[2001:db8::1]"])
@@ -88,7 +88,7 @@ def test_default_domain_is_first_listen_address(child, host):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "given", "taken"),
+    ("declared_type", "given", "expected"),
     [
         (float, "1.5", 1.5),
         (float, 2, 2.0),
@@ -113,12 +113,12 @@ def test_default_domain_is_first_listen_address(child, host):
         (list[str], {"a": 5}, ["a=5"]),
     ],
 )
-def test_parameter_is_converted_to_declared_type(wanted, given, taken):
+def test_parameter_is_converted_to_declared_type(declared_type, given, expected):
     def example(value: Any) -> Any:
         return value
 
-    example.__annotations__["value"] = wanted
-    assert invoke_command(example, {"value": given}) == taken
+    example.__annotations__["value"] = declared_type
+    assert invoke_command(example, {"value": given}) == expected
 
 
 @pytest.mark.parametrize("given", ["1,5", "nan", "inf", "", True, [1.5]])
@@ -153,10 +153,14 @@ def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
 
 
 def test_trace_parameters_are_limited_to_256_characters(commands):
-    for size, named in ((256, "filter"), (257, "id")):
-        assert f": {named} " in command_error(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
+    for size, parameter in ((256, "filter"), (257, "id")):
+        assert (
+            f": {parameter} "
+            in command_error(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
+        )
     assert (
-        ": caller " in command_error(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
+        ": caller "
+        in command_error(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
     )
 
 
@@ -178,33 +182,33 @@ def test_waiting_for_another_process_does_not_spin(child):
 
 
 def test_all_statistics_are_numbers(commands):
-    everything = commands.call("get_statistics", ["all"])
+    statistics = commands.call("get_statistics", ["all"])
     assert (
-        set(counters.COUNTER_NAMES) < set(everything) == set(commands.call("list_statistics", []))
+        set(counters.COUNTER_NAMES) < set(statistics) == set(commands.call("list_statistics", []))
     )
-    assert all(type(value) is int for value in everything.values())
-    groups = [group for group, _ in groupby(name.partition(":")[0] for name in everything)]
+    assert all(type(value) is int for value in statistics.values())
+    groups = [group for group, _ in groupby(name.partition(":")[0] for name in statistics)]
     assert len(groups) == len({*groups}), "statistics are listed by group"
 
 
 def test_pkmem_statistics_report_process_memory(commands):
     """The supervisor's row refers to the test process."""
     mmap(-1, 1 << 26).close()
-    found = commands.call("get_statistics", ["pkmem:"])
-    total, used, reserved, most, free, pieces = (
-        found[f"pkmem:0-{name}"]
+    statistics = commands.call("get_statistics", ["pkmem:"])
+    total, used, reserved, peak, free, pieces = (
+        statistics[f"pkmem:0-{name}"]
         for name in (
             *("total_size", "used_size", "real_used_size", "max_used_size", "free_size"),
             "fragments",
         )
     )
     assert 0 < used
-    assert {size % 4_096 for size in (used, reserved, most)} == {0}, "whole pages"
-    assert 0 < reserved < reserved + (1 << 25) < most <= total
+    assert {size % 4_096 for size in (used, reserved, peak)} == {0}, "whole pages"
+    assert 0 < reserved < reserved + (1 << 25) < peak <= total
     assert reserved + free == total
     assert pieces == 0
     assert commands.call("get_statistics", ["0-total_size"]) == {"pkmem:0-total_size": total}
-    assert found.keys() < commands.call("get_statistics", ["all"]).keys()
+    assert statistics.keys() < commands.call("get_statistics", ["all"]).keys()
 
 
 def test_exited_process_reports_no_memory():
@@ -299,21 +303,24 @@ def handle_line(endpoint: JsonRpcServer, line: bytes) -> bytes:
     ],
 )
 def test_json_rpc_errors(child, line, code):
-    answer = handle_line(JsonRpcServer(child), line)
-    assert answer.endswith(b"\n")
-    error = orjson.loads(answer)["error"]
+    response = handle_line(JsonRpcServer(child), line)
+    assert response.endswith(b"\n")
+    error = orjson.loads(response)["error"]
     assert error["code"] == code
     assert ("`help` lists" in error.get("data", "")) == (code in (-32_601, -32_602))
 
 
 def test_json_rpc(child):
     endpoint = JsonRpcServer(child)
-    answer = orjson.loads(handle_line(endpoint, orjson.dumps(REQUEST)))
-    assert (answer["jsonrpc"], answer["id"]) == ("2.0", 1)
-    assert "ul_dump" in answer["result"]
+    response = orjson.loads(handle_line(endpoint, orjson.dumps(REQUEST)))
+    assert (response["jsonrpc"], response["id"]) == ("2.0", 1)
+    assert "ul_dump" in response["result"]
     assert orjson.loads(handle_line(endpoint, orjson.dumps({**REQUEST, "id": None})))["result"]
-    most = handle_line(endpoint, orjson.dumps([REQUEST] * control.MAX_BATCH_REQUESTS))
-    assert (len(orjson.loads(most)), most.count(b"\n")) == (control.MAX_BATCH_REQUESTS, 1)
+    largest_batch = handle_line(endpoint, orjson.dumps([REQUEST] * control.MAX_BATCH_REQUESTS))
+    assert (len(orjson.loads(largest_batch)), largest_batch.count(b"\n")) == (
+        control.MAX_BATCH_REQUESTS,
+        1,
+    )
     assert handle_line(endpoint, b"\n") == b""
     for shape in (b"%b", b"[%b]"):
         for name in (b"which", b"ul_dump"):  # ul_dump runs in a forked process
@@ -327,13 +334,15 @@ def test_json_rpc(child):
 
 
 def test_after_a_reload_commands_know_the_new_domains(child):
-    endpoint, asked = JsonRpcServer(child), ["location", "alice@new.example"]
+    endpoint, params = JsonRpcServer(child), ["location", "alice@new.example"]
     endpoint.commands.call("ul_add", LEFT)
-    assert command_error(endpoint.commands, "ul_show_contact", asked) == (404, "AOR not found")
+    assert command_error(endpoint.commands, "ul_show_contact", params) == (404, "AOR not found")
     child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
     child.prepare_reload(child)()
-    shown = endpoint.commands.call("ul_show_contact", asked)
-    assert shown["AOR"] == "alice@example.com", "without authentication, all domains are equivalent"
+    result = endpoint.commands.call("ul_show_contact", params)
+    assert result["AOR"] == "alice@example.com", (
+        "without authentication, all domains are equivalent"
+    )
 
 
 def test_command_wakes_change_ring_readers(child):
@@ -347,22 +356,22 @@ def test_command_wakes_change_ring_readers(child):
 
 def test_oversized_batch_response_is_an_error(child, monkeypatch):
     monkeypatch.setattr(control, "MAX_RESPONSE_BYTES", 1_000)
-    answer = orjson.loads(handle_line(JsonRpcServer(child), orjson.dumps([3] * 20)))
-    assert answer["error"]["message"] == "Response too long: send the requests separately"
+    response = orjson.loads(handle_line(JsonRpcServer(child), orjson.dumps([3] * 20)))
+    assert response["error"]["message"] == "Response too long: send the requests separately"
 
 
 def test_exception_in_command_returns_json_rpc_error(child, lines):
     endpoint = JsonRpcServer(child)
     endpoint.commands._commands["ps"] = runs_inline(lambda: 1 / 0)
-    answer = orjson.loads(handle_line(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
-    assert answer["error"]["code"] == -32_603
-    assert answer["id"] == "x"
+    response = orjson.loads(handle_line(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
+    assert response["error"]["code"] == -32_603
+    assert response["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
     endpoint.commands._commands["ps"] = runs_inline(
         lambda: load_config(child.config.path.parent / "none")
     )
-    answer = orjson.loads(handle_line(endpoint, rpc_request("ps", 7)))
-    assert (answer["id"], answer["error"]["code"]) == (7, 500)
+    response = orjson.loads(handle_line(endpoint, rpc_request("ps", 7)))
+    assert (response["id"], response["error"]["code"]) == (7, 500)
     assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 0
 
 
@@ -372,9 +381,9 @@ def rpc_request(name: str, number: int) -> bytes:
 
 def test_commands_that_scan_tables_run_in_a_fork(commands):
     """The quick commands are polled by scripts and load balancers and read at most one record."""
-    here = {name for name in commands._commands if commands.can_run_without_fork(name)}
-    assert {"version", "uptime", "get_statistics", "ul_show_contact"} <= here
-    for name in commands._commands.keys() & here:
+    inline = {name for name in commands._commands if commands.can_run_without_fork(name)}
+    assert {"version", "uptime", "get_statistics", "ul_show_contact"} <= inline
+    for name in commands._commands.keys() & inline:
         assert not re.search("dump|find|history|reload|sync$|gateway|dlg_|profile|phone", name), (
             name
         )
@@ -418,10 +427,10 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
 def test_killed_fork_returns_internal_error(child):
     endpoint = JsonRpcServer(child)
     endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
-    answer = orjson.loads(handle_line(endpoint, rpc_request("die", 1)))
-    assert (answer["id"], answer["error"]["code"]) == (1, -32_603)
-    answer = orjson.loads(handle_line(endpoint, b"[%b]" % rpc_request("die", 1)))
-    assert (answer["id"], answer["error"]["message"]) == (
+    response = orjson.loads(handle_line(endpoint, rpc_request("die", 1)))
+    assert (response["id"], response["error"]["code"]) == (1, -32_603)
+    response = orjson.loads(handle_line(endpoint, b"[%b]" % rpc_request("die", 1)))
+    assert (response["id"], response["error"]["message"]) == (
         None,
         "Internal error: the process that ran the command crashed",
     )
@@ -430,7 +439,9 @@ def test_killed_fork_returns_internal_error(child):
 def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
     endpoint, pids = JsonRpcServer(child), []
     monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
-    assert orjson.loads(handle_line(endpoint, rpc_request("ul_dump", 1)))["error"]["code"] == -32_603
+    assert (
+        orjson.loads(handle_line(endpoint, rpc_request("ul_dump", 1)))["error"]["code"] == -32_603
+    )
     with pytest.raises(ChildProcessError):
         os.waitpid(pids[0], os.WNOHANG)
 
@@ -446,9 +457,13 @@ def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
     endpoint.commands._commands["pid"] = runs_inline(lambda: os.getpid())
-    asked = rpc_request("pid", 1), rpc_request("pid", 1) + b" " * 4_096, b"[%b]" % rpc_request("pid", 1)
-    is_here = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in asked]
-    assert is_here == [True, False, False], "a long or batched request is handled in a fork"
+    requests = (
+        rpc_request("pid", 1),
+        rpc_request("pid", 1) + b" " * 4_096,
+        b"[%b]" % rpc_request("pid", 1),
+    )
+    is_inline = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in requests]
+    assert is_inline == [True, False, False], "a long or batched request is handled in a fork"
     monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
     error = orjson.loads(handle_line(endpoint, rpc_request("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: timed out"
@@ -500,9 +515,12 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
             child.config, "control", "http", parse_endpoint("127.0.0.1:8888")
         )
         child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
-        rung = [child.stop_fd, child.wakeup_fd]  # signalled on the second and the first heartbeat
+        wakeups = [
+            child.stop_fd,
+            child.wakeup_fd,
+        ]  # signalled on the second and the first heartbeat
         monkeypatch.setattr(
-            ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(rung.pop(), 1)
+            ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(wakeups.pop(), 1)
         )
         monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600.0)
         monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
@@ -517,13 +535,13 @@ def test_full_table_is_reported_and_counted(child):
     for number in range(child.tables.location.capacity):
         commands.call("ul_add", {**ADD, "aor": f"u{number}@example.com", "expires": 600})
     request = {"jsonrpc": "2.0", "id": 1, "method": "ul_add", "params": {**ADD, "expires": 600}}
-    answer = orjson.loads(handle_line(endpoint, orjson.dumps(request)))
-    assert "holds its 1000 records" in answer["error"]["message"]
+    response = orjson.loads(handle_line(endpoint, orjson.dumps(request)))
+    assert "holds its 1000 records" in response["error"]["message"]
     assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 1
 
 
 @pytest.mark.parametrize(
-    ("params", "taken"),
+    ("params", "expected"),
     [
         (["a"], ("a", 5, [])),
         (["a", "count=7"], ("a", 7, [])),
@@ -533,11 +551,11 @@ def test_full_table_is_reported_and_counted(child):
         (["a", "7", "about=y"], ("a", 7, ["about=y"])),  # `about` already has a value
     ],
 )
-def test_trailing_parameters_may_be_given_by_name(params, taken):
+def test_trailing_parameters_may_be_given_by_name(params, expected):
     def example(about: str, count: int = 5, words: list[str] | None = None) -> tuple[Any, ...]:
         return about, count, words or []
 
-    assert invoke_command(example, params) == taken
+    assert invoke_command(example, params) == expected
 
 
 def test_reset_statistics_keeps_gauges(commands, child):

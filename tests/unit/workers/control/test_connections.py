@@ -86,7 +86,7 @@ class EchoServer:
 
 
 @pytest.fixture
-def door(tmp_path: Path, log: Log) -> Iterator[EchoServer]:
+def echo_server(tmp_path: Path, log: Log) -> Iterator[EchoServer]:
     echo_server = EchoServer(tmp_path, log)
     yield echo_server
     for sock in (echo_server.listener, *echo_server.clients):
@@ -103,21 +103,24 @@ async def send_line(client: socket.socket, line: bytes) -> bytes:
         return b""
 
 
-def test_command_fork_closes_inherited_connections(door, child):
+def test_command_fork_closes_inherited_connections(echo_server, child):
     forks = ForkRunner(child)
     forks.servers_to_close_in_fork += [
-        LimitedConnectionServer("nobody", MAX_CONNECTIONS, door.echo, None),
-        door.connections,
+        LimitedConnectionServer("nobody", MAX_CONNECTIONS, echo_server.echo, None),
+        echo_server.connections,
     ]
 
     async def scenario() -> None:
-        assert await send_line(door.client(), b"hello\n") == b"hello\n"
-        held = [door.listener, *(each.connection for each in door.connections._tasks_by_stream)]
-        paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in held]
+        assert await send_line(echo_server.client(), b"hello\n") == b"hello\n"
+        sockets = [
+            echo_server.listener,
+            *(each.connection for each in echo_server.connections._tasks_by_stream),
+        ]
+        paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in sockets]
         assert bytes(await forks.run_in_fork(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
         assert all(map(Path.is_socket, paths))
 
-    door.open(scenario)
+    echo_server.open(scenario)
 
 
 def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
@@ -135,26 +138,28 @@ def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
     assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long traceback is kept"
 
 
-def test_failing_connection_handler_is_closed_and_logged(door, lines):
+def test_failing_connection_handler_is_closed_and_logged(echo_server, lines):
     async def scenario() -> None:
-        client, other = door.client(), door.client()
+        client, other = echo_server.client(), echo_server.client()
         assert await send_line(other, b"hello\n") == b"hello\n"
         assert (
-            await send_line(client, b"fail\n") == await send_line(door.client(), b"late\n") == b""
+            await send_line(client, b"fail\n")
+            == await send_line(echo_server.client(), b"late\n")
+            == b""
         )
-        assert await send_line(door.client(), b"gone\n") == b""
-        assert await send_line(door.client(), b"\n") == b"\n"
+        assert await send_line(echo_server.client(), b"gone\n") == b""
+        assert await send_line(echo_server.client(), b"\n") == b"\n"
         assert await send_line(other, b"still here\n") == b"still here\n", (
             "the failed connections have released their slots"
         )
 
-    door.open(scenario)
+    echo_server.open(scenario)
     (line,) = lines
     assert "warning" in line
     assert "connection failed of=door reason=MemoryError()" in line
 
 
-def test_connection_is_closed_and_logged_if_task_creation_fails(door, lines):
+def test_connection_is_closed_and_logged_if_task_creation_fails(echo_server, lines):
     def no_memory(loop: Any, coroutine: Any, **more: Any) -> Any:
         coroutine.close()
         raise MemoryError
@@ -162,11 +167,11 @@ def test_connection_is_closed_and_logged_if_task_creation_fails(door, lines):
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         loop.set_task_factory(no_memory)
-        assert await send_line(door.client(), b"hello\n") == b""
+        assert await send_line(echo_server.client(), b"hello\n") == b""
         loop.set_task_factory(None)
-        assert await send_line(door.client(), b"hello\n") == b"hello\n"
+        assert await send_line(echo_server.client(), b"hello\n") == b"hello\n"
 
-    door.open(scenario)
+    echo_server.open(scenario)
     assert len(lines) == 1
     assert "connection failed of=door reason=MemoryError()" in lines[0]
 
@@ -179,10 +184,13 @@ class LeakingListener(socket.socket):
         raise MemoryError
 
 
-def test_memory_error_in_accept_leaks_no_descriptor(door):
-    client = door.client()
+def test_memory_error_in_accept_leaks_no_descriptor(echo_server):
+    client = echo_server.client()
     before = os.listdir("/proc/self/fd")
-    with LeakingListener(fileno=os.dup(door.listener.fileno())) as listener, pytest.raises(MemoryError):
+    with (
+        LeakingListener(fileno=os.dup(echo_server.listener.fileno())) as listener,
+        pytest.raises(MemoryError),
+    ):
         accept_without_fd_leak(listener)
     client.setblocking(True)
     client.settimeout(10.0)
@@ -190,9 +198,9 @@ def test_memory_error_in_accept_leaks_no_descriptor(door):
     assert client.recv(1) == b""
 
 
-def test_descriptor_exhaustion_pauses_accept_and_is_logged(door, lines):
+def test_descriptor_exhaustion_pauses_accept_and_is_logged(echo_server, lines):
     async def scenario() -> None:
-        client = door.client()
+        client = echo_server.client()
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         free = os.dup(0)
         os.close(free)
@@ -202,65 +210,65 @@ def test_descriptor_exhaustion_pauses_accept_and_is_logged(door, lines):
                 await asyncio.sleep(0)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        door.connections.listen(door.listener)
+        echo_server.connections.listen(echo_server.listener)
         assert await send_line(client, b"hello\n") == b"hello\n"
 
-    door.open(scenario)
+    echo_server.open(scenario)
     (line,) = lines  # only one line, because accept was not retried immediately
     assert "connection not accepted of=door" in line
     assert "Too many open files" in line
 
 
-def test_connection_limit_evicts_least_recently_used(door):
+def test_connection_limit_evicts_least_recently_used(echo_server):
     async def scenario() -> None:
-        first, second = door.client(), door.client()
+        first, second = echo_server.client(), echo_server.client()
         for client in (first, second, first):
             assert await send_line(client, b"hello\n") == b"hello\n"
         for _ in range(MAX_CONNECTIONS - 1):
-            assert await send_line(door.client(), b"hello\n") == b"hello\n"
+            assert await send_line(echo_server.client(), b"hello\n") == b"hello\n"
         assert await asyncio.get_running_loop().sock_recv(second, 1) == b""
         assert await send_line(first, b"hello\n") == b"hello\n"
 
-    door.open(scenario)
+    echo_server.open(scenario)
 
 
-def test_connection_with_failed_authentication_is_evicted_first(door):
+def test_connection_with_failed_authentication_is_evicted_first(echo_server):
     async def scenario() -> None:
-        clients = [door.client() for _ in range(MAX_CONNECTIONS)]
+        clients = [echo_server.client() for _ in range(MAX_CONNECTIONS)]
         for client in clients:
             assert await send_line(client, b"hello\n") == b"hello\n"
-        door.connections.mark_for_eviction([*door.connections._tasks_by_stream][-1])
-        for client in (door.client(), clients[0]):
+        echo_server.connections.mark_for_eviction([*echo_server.connections._tasks_by_stream][-1])
+        for client in (echo_server.client(), clients[0]):
             assert await send_line(client, b"hello\n") == b"hello\n"
         assert await send_line(clients[-1], b"hello\n") == b""
 
-    door.open(scenario)
+    echo_server.open(scenario)
 
 
-def test_all_connections_can_be_closed_without_waiting(door, lines):
+def test_all_connections_can_be_closed_without_waiting(echo_server, lines):
     async def scenario() -> None:
-        clients = [door.client() for _ in range(MAX_CONNECTIONS)]
+        clients = [echo_server.client() for _ in range(MAX_CONNECTIONS)]
         for client in clients:
             assert await send_line(client, b"hello\n") == b"hello\n"
-        door.connections.close_all()
+        echo_server.connections.close_all()
         for client in clients:
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
         left = asyncio.all_tasks() - {asyncio.current_task()}
         assert all(task.cancelling() for task in left)
-        assert await send_line(door.client(), b"hello\n") == b"hello\n"
+        assert await send_line(echo_server.client(), b"hello\n") == b"hello\n"
 
-    door.open(scenario)
+    echo_server.open(scenario)
     assert lines == []
 
 
-def test_finish_answers_pending_requests_and_stops_reading(door):
-    answers = []
+def test_finish_answers_pending_requests_and_stops_reading(echo_server):
+    responses = []
 
     async def scenario() -> None:
-        for client, times in ((door.client(), 1), (door.client(), 2)):
+        for client, times in ((echo_server.client(), 1), (echo_server.client(), 2)):
             client.sendall(b"last words\n" * times)
-        await door.connections.shutdown_gracefully(60.0)
-        answers.extend(client.recv(100) for client in door.clients)
+        await echo_server.connections.shutdown_gracefully(60.0)
+        responses.extend(client.recv(100) for client in echo_server.clients)
 
     async def slowly(stream: BufferedSocketStream) -> None:
         while line := await stream.read_until(b"\n", LIMIT):
@@ -268,93 +276,96 @@ def test_finish_answers_pending_requests_and_stops_reading(door):
                 await asyncio.sleep(0)
             await stream.send(line)
 
-    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, slowly, None)
-    door.open(scenario)
-    assert answers == [b"last words\n", b"last words\n" * 2]
+    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, slowly, None)
+    echo_server.open(scenario)
+    assert responses == [b"last words\n", b"last words\n" * 2]
 
 
-def test_finish_times_out_on_client_that_does_not_read(door):
-    door.connections = LimitedConnectionServer(
+def test_finish_times_out_on_client_that_does_not_read(echo_server):
+    echo_server.connections = LimitedConnectionServer(
         "door", MAX_CONNECTIONS, lambda stream: stream.send(bytes(1 << 22)), None
     )
-    door.client()
-    door.open(lambda: door.connections.shutdown_gracefully(0.0))
+    echo_server.client()
+    echo_server.open(lambda: echo_server.connections.shutdown_gracefully(0.0))
 
 
-def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, monkeypatch):
-    door.connections = JsonRpcServer(child).connections
+def test_idle_client_is_closed_and_half_closed_client_is_answered(echo_server, child, monkeypatch):
+    echo_server.connections = JsonRpcServer(child).connections
 
     async def scenario() -> None:
-        loop, client = asyncio.get_running_loop(), door.client()
+        loop, client = asyncio.get_running_loop(), echo_server.client()
         client.sendall(b"no end of a line")
         client.shutdown(socket.SHUT_WR)
         assert b"Parse error" in await loop.sock_recv(client, 999)
         assert await loop.sock_recv(client, 1) == b""
         monkeypatch.setattr("workers.control.process.CONNECTION_IDLE_TIMEOUT_S", 0.0)
-        assert await loop.sock_recv(door.client(), 1) == b""
+        assert await loop.sock_recv(echo_server.client(), 1) == b""
 
-    door.open(scenario)
+    echo_server.open(scenario)
 
 
-def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch):
+def test_active_client_is_kept_unless_it_stops_reading(echo_server, child, monkeypatch):
     monkeypatch.setattr("workers.control.process.MAX_CONNECTIONS", 2)
     endpoint = JsonRpcServer(child)
     endpoint.commands._commands["much"] = runs_inline(lambda: "x" * (1 << 20))
-    door.connections = endpoint.connections
+    echo_server.connections = endpoint.connections
 
     async def scenario() -> None:
-        first, second = door.client(), door.client()
+        first, second = echo_server.client(), echo_server.client()
         for client in (first, second, first):
             assert await send_line(client, b"x\n")
-        assert await send_line(door.client(), b"x\n")
+        assert await send_line(echo_server.client(), b"x\n")
         assert await send_line(second, b"x\n") == b""
         monkeypatch.setattr("workers.control.process.CONNECTION_IDLE_TIMEOUT_S", 0.0)
         assert b"xxx" in await send_line(
             first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n'
         )
-        while len(door.connections._tasks_by_stream) > 1:
+        while len(echo_server.connections._tasks_by_stream) > 1:
             await asyncio.sleep(0)
 
-    door.open(scenario)
+    echo_server.open(scenario)
 
 
-def test_pipelining_client_does_not_starve_others(door, child):
-    endpoint, heard = JsonRpcServer(child), []
-    endpoint.commands._commands["say"] = runs_inline(lambda: heard.append(1) or len(heard))
-    door.connections, line = endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n'
+def test_pipelining_client_does_not_starve_others(echo_server, child):
+    endpoint, received = JsonRpcServer(child), []
+    endpoint.commands._commands["say"] = runs_inline(lambda: received.append(1) or len(received))
+    echo_server.connections, line = (
+        endpoint.connections,
+        b'{"jsonrpc":"2.0","id":1,"method":"say"}\n',
+    )
 
     async def scenario() -> None:
-        door.client().sendall(line * 30)
-        assert b'"result":31' not in await send_line(door.client(), line)
+        echo_server.client().sendall(line * 30)
+        assert b'"result":31' not in await send_line(echo_server.client(), line)
 
-    door.open(scenario)
+    echo_server.open(scenario)
 
 
 def test_stream_knows_its_source_and_tolerates_reset():
     async def scenario() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as gone:
+        with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as reset_socket:
             with socket.create_connection(listener.getsockname(), None, ("127.0.0.2", 0)):
                 stream = BufferedSocketStream(accept_without_fd_leak(listener))
                 assert stream.peer_ip == "127.0.0.2"
                 stream.close()
-            stream = BufferedSocketStream(gone)
+            stream = BufferedSocketStream(reset_socket)
             stream.shutdown_read()
             assert stream.peer_ip == ""
 
     asyncio.run(scenario())
 
 
-def test_failed_callback_closes_waiting_connections(door, child, lines):
+def test_failed_callback_closes_waiting_connections(echo_server, child, lines):
     endpoint = JsonRpcServer(child)
-    door.connections = endpoint.connections
+    echo_server.connections = endpoint.connections
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(endpoint.on_callback_error)
-        client = door.client()
+        client = echo_server.client()
         assert b"Parse error" in await send_line(client, b"x" * MAX_LINE_BYTES + b"\n")
-        assert b"too long" in await send_line(door.client(), b"x" * MAX_LINE_BYTES + b"x\n")
-        assert await loop.sock_recv(door.clients[-1], 1) == b""
+        assert b"too long" in await send_line(echo_server.client(), b"x" * MAX_LINE_BYTES + b"x\n")
+        assert await loop.sock_recv(echo_server.clients[-1], 1) == b""
         reader, writer = os.pipe()
         command = loop.create_task(endpoint.fork_runner.run_in_fork(lambda: os.read(reader, 9)))
         await asyncio.sleep(0)  # the fork now exists and must hold no connection open
@@ -363,15 +374,15 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
         os.write(writer, b"done")
         assert bytes(await command) == b"done"
         os.close(reader), os.close(writer)
-        assert b"Parse error" in await send_line(door.client(), b"hello\n")
+        assert b"Parse error" in await send_line(echo_server.client(), b"hello\n")
 
-    door.open(scenario)
+    echo_server.open(scenario)
     assert any("callback failed reason=" in line for line in lines)
     assert any("invalid JSON-RPC request reason=" in line for line in lines)
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("response", "said"),
     [
         (b"", "the server closed the connection before the response was complete"),
         (b'{"jsonrpc"', "the server closed the connection before the response was complete"),
@@ -380,34 +391,34 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
     ],
 )
 def test_client_waits_for_control_socket_and_complete_response(
-    tmp_path, log, monkeypatch, answer, said
+    tmp_path, log, monkeypatch, response, said
 ):
     async def reply(stream: BufferedSocketStream) -> None:
-        asked = await stream.read_until(b"\n", LIMIT)
-        assert asked == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
-        await (stream.read() if answer is None else stream.send(answer))
+        request = await stream.read_until(b"\n", LIMIT)
+        assert request == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
+        await (stream.read() if response is None else stream.send(response))
 
     def starts(directory: Path) -> bool:
         return bool((directory / "soon").rename(directory / CONTROL_SOCKET))
 
     async def scenario() -> None:
         try:
-            found = await asyncio.to_thread(
-                send_command, tmp_path, "ps", ["x"], 60.0 * (answer is not None)
+            result = await asyncio.to_thread(
+                send_command, tmp_path, "ps", ["x"], 60.0 * (response is not None)
             )
         except SipherdError as error:
-            found = str(error).removesuffix(".")
-        assert found == said
+            result = str(error).removesuffix(".")
+        assert result == said
 
     monkeypatch.setattr("workers.control.client.is_runtime_dir_in_use", starts)
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.05)
-    door = EchoServer(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
-    if answer == b"":
+    echo_server = EchoServer(tmp_path, log, CONTROL_SOCKET if response is None else "soon")
+    if response == b"":
         with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
             left.bind(str(tmp_path / CONTROL_SOCKET))
-    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
-    door.open(scenario)
-    door.listener.close()
+    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
+    echo_server.open(scenario)
+    echo_server.listener.close()
 
 
 @pytest.mark.parametrize("reads", [False, True])
@@ -429,10 +440,10 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
     looks: list[Path] = []
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_server_frozen", looks.append)
-    door = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
-    with door.listener:
-        door.open(scenario)
+    echo_server = EchoServer(tmp_path, log, CONTROL_SOCKET)
+    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
+    with echo_server.listener:
+        echo_server.open(scenario)
 
 
 def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeypatch):
@@ -445,39 +456,39 @@ def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeyp
     async def scenario() -> None:
         assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
 
-    door = EchoServer(tmp_path, log, CONTROL_SOCKET)
-    door.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
-    with door.listener:
-        door.open(scenario)
+    echo_server = EchoServer(tmp_path, log, CONTROL_SOCKET)
+    echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
+    with echo_server.listener:
+        echo_server.open(scenario)
 
 
 def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
     pairs = [socket.socketpair() for _ in range(3)]
-    for _, there in pairs[:2]:
-        there.shutdown(socket.SHUT_RD)
+    for _, server_end in pairs[:2]:
+        server_end.shutdown(socket.SHUT_RD)
     pairs[2][1].sendall(b"[1]\n")
-    doors = (here for here, _ in pairs)
+    doors = (client_end for client_end, _ in pairs)
     monkeypatch.setattr("workers.control.client._connect_once", lambda _: next(doors))
     with pytest.raises(SipherdError, match="before the response was complete"):
         send_command(tmp_path, "ps", [], 0.0)
     assert send_command(tmp_path, "ps", []) == [1]
-    for here, there in pairs:
-        there.close()
-        assert here.fileno() == -1
+    for client_end, server_end in pairs:
+        server_end.close()
+        assert client_end.fileno() == -1
 
 
-def test_a_frozen_server_is_not_waited_for(door, tmp_path, monkeypatch):
-    (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
+def test_a_frozen_server_is_not_waited_for(echo_server, tmp_path, monkeypatch):
+    (tmp_path / CONTROL_SOCKET).symlink_to(echo_server.path)
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_server_frozen", lambda _: True)
     with pytest.raises(ServerNotResponding, match="the server is frozen"):
         send_command(tmp_path, "ps", [], 3_600.0)
 
 
-def test_full_listen_backlog_counts_as_no_response(door, tmp_path):
-    (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
-    door.listener.listen(0)
-    door.client()  # fills the backlog
+def test_full_listen_backlog_counts_as_no_response(echo_server, tmp_path):
+    (tmp_path / CONTROL_SOCKET).symlink_to(echo_server.path)
+    echo_server.listener.listen(0)
+    echo_server.client()  # fills the backlog
     with pytest.raises(ServerNotResponding):
         send_command(tmp_path, "ps", [])
 
@@ -485,23 +496,23 @@ def test_full_listen_backlog_counts_as_no_response(door, tmp_path):
 def test_read_until_stops_at_delimiter_or_end_of_stream():
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        here, there = socket.socketpair()
-        stream = BufferedSocketStream(here)
-        there.sendall(b"a\r\n\r")
+        server_end, client_end = socket.socketpair()
+        stream = BufferedSocketStream(server_end)
+        client_end.sendall(b"a\r\n\r")
         reading = loop.create_task(stream.read_until(b"\r\n\r\n", LIMIT))
         await asyncio.sleep(0)
-        there.sendall(b"\n" + LONGEST[:-1])
+        client_end.sendall(b"\n" + LONGEST[:-1])
         assert await reading == b"a\r\n\r\n"
-        loop.call_soon(there.sendall, b"\nrest")
+        loop.call_soon(client_end.sendall, b"\nrest")
         assert await stream.read_until(b"\n", LIMIT) == LONGEST
         assert await stream.read() == b"rest"
-        there.sendall(b"rest")
-        there.shutdown(socket.SHUT_WR)
+        client_end.sendall(b"rest")
+        client_end.shutdown(socket.SHUT_WR)
         assert await stream.read_until(b"\n", LIMIT) == b"rest"
         assert await stream.read_until(b"\n", LIMIT) == b""
         stream.close()
         stream.close()
-        there.close()
+        client_end.close()
 
     asyncio.run(scenario())
 
@@ -509,13 +520,13 @@ def test_read_until_stops_at_delimiter_or_end_of_stream():
 @pytest.mark.parametrize("text", [b"x" * (LIMIT + 1), b"x" + LONGEST])
 def test_overlong_line_is_rejected_immediately(text):
     async def scenario() -> None:
-        here, there = socket.socketpair()
-        stream = BufferedSocketStream(here)
-        there.sendall(text)
+        server_end, client_end = socket.socketpair()
+        stream = BufferedSocketStream(server_end)
+        client_end.sendall(text)
         with pytest.raises(ReadLimitExceeded):
             await stream.read_until(b"\n", LIMIT)
         stream.close()
-        there.close()
+        client_end.close()
 
     asyncio.run(scenario())
 
@@ -542,8 +553,8 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         process.enforce_bans()
         assert phone.recv(9) == b""
         assert len(server.loop.connections) == 1
-        with server.connect() as again_there:
-            assert again_there.recv(9) == b""
+        with server.connect() as new_client:
+            assert new_client.recv(9) == b""
         later = server.loop.now + 9.5
         monkeypatch.setattr(time, "monotonic", lambda: later)
         server.run_iterations(1)
@@ -572,9 +583,9 @@ def test_exiting_streams_process_invalidates_its_flows(child):
 
 def test_outgoing_connection_may_bind_tentative_ipv6_address():
     try:
-        ours = socket.socket(socket.AF_INET6)
+        sock = socket.socket(socket.AF_INET6)
     except OSError:
         pytest.skip("no IPv6 here")
-    with ours:
-        StreamListener(1, TCP, Endpoint("2001:db8::7", 5060), ours).bind_outgoing_socket(ours)
-        assert ours.getsockname()[0] == "2001:db8::7"
+    with sock:
+        StreamListener(1, TCP, Endpoint("2001:db8::7", 5060), sock).bind_outgoing_socket(sock)
+        assert sock.getsockname()[0] == "2001:db8::7"

@@ -36,10 +36,10 @@ from workers.storage.setup import (
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     urls = ("sqlite:///a.db", "sqlite:///b.db")
     dialog = {"enabled": True, "capacity": 100, "db_mode": "realtime"}
-    return Config.model_validate({**kept, "storage": {"urls": urls}, "dialog": dialog})
+    return Config.model_validate({**sections, "storage": {"urls": urls}, "dialog": dialog})
 
 
 class Storage:
@@ -63,27 +63,27 @@ class Storage:
 
 @pytest.fixture
 def process(child: Any, monkeypatch: pytest.MonkeyPatch) -> Storage:
-    made = Storage(child)
-    monkeypatch.setattr(storage, "storage_mailbox", lambda _: SimpleNamespace(put=made.put))
-    return made
+    fake = Storage(child)
+    monkeypatch.setattr(storage, "storage_mailbox", lambda _: SimpleNamespace(put=fake.put))
+    return fake
 
 
 def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monkeypatch):
     commands = CommandRegistry(child)
 
-    def refusal() -> str:
+    def flush_error() -> str:
         with pytest.raises(CommandError) as caught:
             commands.call("ul_flush", {})
         return str(caught.value)
 
     assert commands.call("ul_flush", {}) == "OK"
     process.status["pending"] = 3
-    assert refusal() == "No database is available: 3 records not written"
+    assert flush_error() == "No database is available: 3 records not written"
     process.status |= {"pending": 0, "written": False}
-    assert refusal() == "No database is available: 0 records not written"
+    assert flush_error() == "No database is available: 0 records not written"
     process.responds = False
     monkeypatch.setattr(storage, "FLUSH_TIMEOUT_S", 0.01)
-    assert refusal() == "The storage process is not responding"
+    assert flush_error() == "The storage process is not responding"
 
 
 def test_db_status_fails_before_storage_has_published_status(child):
@@ -122,11 +122,11 @@ def used_by_opensips(directory: Path) -> str:
     create_tables(url)
     with closing(sqlite3.connect(directory / "opensips.db")) as plain, plain:
         for number, seconds in enumerate((45, 45, 55)):
-            began = f"{datetime.fromtimestamp(now - seconds, UTC):%Y-%m-%d %H:%M:%S}"
+            started_at = f"{datetime.fromtimestamp(now - seconds, UTC):%Y-%m-%d %H:%M:%S}"
             plain.execute(
                 "INSERT INTO location (username, domain, contact, expires, last_modified)"
                 " VALUES ('bob', 'example.com', ?, ?, ?)",
-                (f"sip:{number}", now, began),
+                (f"sip:{number}", now, started_at),
             )
         users = "('bob', 'secret'), ('ann', '')"
         plain.execute(f"INSERT INTO subscriber (username, password) VALUES {users}")
@@ -198,10 +198,12 @@ def used_by_opensips(directory: Path) -> str:
 )
 def test_each_setting_that_differs_from_opensips_is_reported(tmp_path, section, changed, sentence):
     url = used_by_opensips(tmp_path)
-    config = Config.model_validate(MATCHING_SETTINGS | {section: MATCHING_SETTINGS[section] | changed})
-    found = find_opensips_differences(url, config)
-    assert len(found) == (sentence is not None), found
-    assert sentence is None or found[0].startswith(sentence)
+    config = Config.model_validate(
+        MATCHING_SETTINGS | {section: MATCHING_SETTINGS[section] | changed}
+    )
+    differences = find_opensips_differences(url, config)
+    assert len(differences) == (sentence is not None), differences
+    assert sentence is None or differences[0].startswith(sentence)
 
 
 REFUSING = {"registrar": MATCHING_SETTINGS["registrar"] | {"short_expires": "refuse"}}
@@ -233,7 +235,9 @@ ANOTHER_CALL = (
         ("UPDATE dialog SET profiles = CAST(profiles AS BLOB)", {}, []),
         (
             f"{ANOTHER_CALL}; UPDATE dialog SET caller_sock = 'udp:192.0.2.3:' || (dlg_id & 9)",
-            {"dialog": MATCHING_SETTINGS["dialog"] | {"hash_size": 1_024}},  # no size fits both calls
+            {
+                "dialog": MATCHING_SETTINGS["dialog"] | {"hash_size": 1_024}
+            },  # no size fits both calls
             ["calls came in at udp:192.0.2.3:1", "calls came in at udp:192.0.2.3:8"],
         ),
         ("UPDATE dialog SET dlg_id = 1 << 62, caller_sock = 'tcp:192.0.2.9:5060'", {}, []),
@@ -245,8 +249,12 @@ def test_only_rows_that_would_behave_differently_are_counted(tmp_path, change, s
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         for statement in change.split("; "):
             plain.execute(statement, {"ours": KV_STORE_PREFIX})
-    found = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS | settings))
-    assert [each[: len(said)] for each, said in zip(found, sentences, strict=True)] == sentences
+    differences = find_opensips_differences(
+        url, Config.model_validate(MATCHING_SETTINGS | settings)
+    )
+    assert [
+        each[: len(expected)] for each, expected in zip(differences, sentences, strict=True)
+    ] == sentences
 
 
 def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
@@ -255,8 +263,8 @@ def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
     call = name.decode(), opensips_hash(name) & 8_191  # the hash is the same for a size of 32,768
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE dialog SET callid = ?, dlg_id = ? << 32", call)
-    (told,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
-    assert told.endswith("[dialog] hash_size = 8192")
+    (difference,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
+    assert difference.endswith("[dialog] hash_size = 8192")
 
 
 def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
@@ -264,8 +272,8 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE location SET domain = NULL")
         plain.execute("DROP TABLE dialog")  # not every server tracks dialogs
-    (told,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
-    assert told.startswith("3 contacts have no domain: set [storage] use_domain = false")
+    (difference,) = find_opensips_differences(url, Config.model_validate(MATCHING_SETTINGS))
+    assert difference.startswith("3 contacts have no domain: set [storage] use_domain = false")
     without = MATCHING_SETTINGS | {"storage": MATCHING_SETTINGS["storage"] | {"use_domain": False}}
     assert find_opensips_differences(url, Config.model_validate(without)) == []
 
@@ -274,7 +282,7 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("kind", "wanted", "why"),
+    ("kind", "expected_type", "problem"),
     [
         (Integer(), Integer(), ""),
         (Numeric(), Float(), ""),
@@ -286,8 +294,8 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
         (String(255), Text(), f"holds 255 characters but needs {MIN_TEXT_COLUMN_WIDTH}"),
     ],
 )
-def test_column_with_unsuitable_type_is_reported(kind, wanted, why):
-    assert _type_mismatch(kind, wanted) == why
+def test_column_with_unsuitable_type_is_reported(kind, expected_type, problem):
+    assert _type_mismatch(kind, expected_type) == problem
 
 
 @pytest.mark.parametrize(
@@ -317,7 +325,10 @@ def test_unreachable_server_error_hides_password(tmp_path):
         check_database(f"mysql+mysqldb://us:secret@localhost/x?unix_socket={tmp_path}/none")
 
 
-OPTIONAL_TABLES = ["dialplan", *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules"))]
+OPTIONAL_TABLES = [
+    "dialplan",
+    *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules")),
+]
 OPTIONAL_TABLES += ["registrant", "rtpengine"]  # optional tables
 
 

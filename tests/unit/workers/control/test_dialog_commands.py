@@ -40,9 +40,9 @@ ANSWERED = 1_700_000_000
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     dialog = {"enabled": True, "capacity": 100, "profiles_no_value": ["all"]}
-    return Config.model_validate({**kept, "dialog": dialog})
+    return Config.model_validate({**sections, "dialog": dialog})
 
 
 class DialogCommands:
@@ -83,9 +83,9 @@ class DialogCommands:
         return self.commands.call(name, params)
 
     def error_of(self, name: str, **params: object) -> tuple[int, str]:
-        with pytest.raises(CommandError) as refusal:
+        with pytest.raises(CommandError) as caught:
             self.commands.call(name, params)
-        return refusal.value.code, str(refusal.value)
+        return caught.value.code, str(caught.value)
 
     def record(self, name: bytes) -> DialogRecord:
         key = dialog_key(b"call-" + name, b"tag-" + name)
@@ -103,80 +103,80 @@ class DialogCommands:
 
 
 @pytest.fixture
-def desk(child: ChildProcessContext) -> DialogCommands:
+def control(child: ChildProcessContext) -> DialogCommands:
     return DialogCommands(child)
 
 
-def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
-    asked = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
-    assert desk.call("dlg_end_dlg", **asked) == "OK"
-    record = desk.record(b"anna")
+def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
+    params = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
+    assert control.call("dlg_end_dlg", **params) == "OK"
+    record = control.record(b"anna")
     assert record.flags & at.FLAG_END_REQUESTED
     assert record.end_reason == EndReason.MI_TERMINATION
     # in case the worker misses the notification
     assert abs(record.next_check_at - time.time()) < 60
     assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
-    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key]
+    assert control.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key]
 
 
-def joined(record: DialogRecord, here: CallEndpoint, there: CallEndpoint) -> bool:
-    record_party_left(record, here, there)
+def joined(record: DialogRecord, endpoint: CallEndpoint, peer: CallEndpoint) -> bool:
+    record_party_left(record, endpoint, peer)
     return True
 
 
-def bridge(desk: DialogCommands, *names: bytes, as_caller: bool = False) -> list[Dialog]:
+def bridge(control: DialogCommands, *names: bytes, as_caller: bool = False) -> list[Dialog]:
     """Bridge the callers of two calls, or with `as_caller` their callees."""
-    tracker = create_dialog_tracker(desk.child, HybridClock(7))
+    tracker = create_dialog_tracker(control.child, HybridClock(7))
     assert tracker is not None
-    calls = [tracker.get_dialog(desk.record(name).key) for name in names]
+    calls = [tracker.get_dialog(control.record(name).key) for name in names]
     ends = [CallEndpoint(call.key, call.did, b"bob", as_caller) for call in calls]
-    for call, here, there in zip(calls, ends, reversed(ends), strict=True):
-        assert call.edit_record(partial(joined, here=here, there=there))
+    for call, endpoint, peer in zip(calls, ends, reversed(ends), strict=True):
+        assert call.edit_record(partial(joined, endpoint=endpoint, peer=peer))
     return calls
 
 
-def test_b2b_session_is_named_after_older_call_and_ends_with_either(desk):
-    desk.add(b"dora", 4, ago_ms=9)  # older than anna's call despite its higher number
-    anna, dora = bridge(desk, b"anna", b"dora", as_caller=True)
+def test_b2b_session_is_named_after_older_call_and_ends_with_either(control):
+    control.add(b"dora", 4, ago_ms=9)  # older than anna's call despite its higher number
+    anna, dora = bridge(control, b"anna", b"dora", as_caller=True)
     assert dora.set_variable(b"scenario", b"desk")
-    (shown,) = desk.call("b2b_list")["Tuples"]
-    assert (shown["id"], shown["key"], shown["scenario"]) == (4, "7.10.4", "desk")
-    assert shown["lifetime"] == ANSWERED + 240
-    assert [(each["from_uri"], each["to_uri"]) for each in shown["CLIENTS"]] == [
+    (listed,) = control.call("b2b_list")["Tuples"]
+    assert (listed["id"], listed["key"], listed["scenario"]) == (4, "7.10.4", "desk")
+    assert listed["lifetime"] == ANSWERED + 240
+    assert [(each["from_uri"], each["to_uri"]) for each in listed["CLIENTS"]] == [
         ("sip:dora@example.com", "sip:4@b.example"),
         ("sip:anna@example.com", "sip:1@b.example"),
     ]
     anna.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    assert desk.call("b2b_list") == {"Tuples": []}
+    assert control.call("b2b_list") == {"Tuples": []}
 
 
 @pytest.mark.parametrize(("flag", "leaves"), [(None, b"ben"), (0, b"ben"), (1, b"anna")])
-@pytest.mark.parametrize("named", ["anna", "ben", "anna;tag-anna;bob", "ben;tag-ben;bob"])
-def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
-    bridge(desk, b"anna", b"ben")
-    (shown,) = desk.call("b2b_list")["Tuples"]
+@pytest.mark.parametrize("dialog_id", ["anna", "ben", "anna;tag-anna;bob", "ben;tag-ben;bob"])
+def test_older_of_two_bridged_calls_is_first_entity(control, dialog_id, flag, leaves):
+    bridge(control, b"anna", b"ben")
+    (listed,) = control.call("b2b_list")["Tuples"]
     anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
-    sides = [(each["key"], each["peer"], each["type"]) for each in shown["BRIDGE_ENTITIES"]]
-    assert (shown["state"], sides) == (
+    sides = [(each["key"], each["peer"], each["type"]) for each in listed["BRIDGE_ENTITIES"]]
+    assert (listed["state"], sides) == (
         SESSION_STATE_BRIDGED,
         [(anna, ben, LEG_TYPE_SERVER), (ben, anna, LEG_TYPE_SERVER)],
     )
-    call = {"dialog_id": f"call-{named}", "new_uri": "sip:dora@example.com"}
-    assert desk.call("b2b_bridge", **call, flag=flag) == "OK"
-    if flag is None and ";" in named:  # the ID names a specific leg
-        leaves = named.partition(";")[0].encode()
-    (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.transfer_state)
+    call = {"dialog_id": f"call-{dialog_id}", "new_uri": "sip:dora@example.com"}
+    assert control.call("b2b_bridge", **call, flag=flag) == "OK"
+    if flag is None and ";" in dialog_id:  # the ID names a specific leg
+        leaves = dialog_id.partition(";")[0].encode()
+    (moved,) = (each for each in map(control.record, (b"anna", b"ben")) if each.transfer_state)
     assert moved.call_id == b"call-" + leaves
     assert abs(moved.next_check_at - time.time()) < 60
-    assert desk.call("b2b_list")["Tuples"][0]["state"] == SESSION_STATE_BRIDGING
+    assert control.call("b2b_list")["Tuples"][0]["state"] == SESSION_STATE_BRIDGING
     for again in (0, 1):
-        assert desk.error_of("b2b_bridge", **call, flag=again)[0] == 409, (
+        assert control.error_of("b2b_bridge", **call, flag=again)[0] == 409, (
             "only one bridge operation at a time"
         )
 
 
 @pytest.mark.parametrize(
-    ("state", "owner", "stays"),
+    ("state", "owner", "owner_is_kept"),
     [
         (DialogState.UNCONFIRMED, 9, True),
         (DialogState.EARLY, 9, True),
@@ -184,100 +184,102 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
         (DialogState.CONFIRMED, 9, False),
     ],
 )
-def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, stays):
-    desk.add(b"dora", 4, state, owner)
-    assert desk.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
-    record = desk.record(b"dora")
+def test_early_dialog_is_ended_by_node_that_has_its_invite(control, state, owner, owner_is_kept):
+    control.add(b"dora", 4, state, owner)
+    assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    record = control.record(b"dora")
     assert record.flags & at.FLAG_END_REQUESTED
     assert abs(record.next_check_at - time.time()) < 60
-    assert (record.owner_node, record.version > 0) == (owner if stays else 7, True)
-    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key] * (
-        not stays
+    assert (record.owner_node, record.version > 0) == (owner if owner_is_kept else 7, True)
+    assert control.internal_messages() == [bytes([InternalMessage.DIALOG_DUE]) + record.key] * (
+        not owner_is_kept
     )
 
 
-def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
-    desk.add(b"dora", 4, DialogState.EARLY, 9)
-    call = desk.record(b"dora")
+def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(control):
+    control.add(b"dora", 4, DialogState.EARLY, 9)
+    call = control.record(b"dora")
     call.version = HybridClock().next_version(int(time.time() + 30) * 1_000, 0)
-    assert desk.table.commit(
-        call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
+    assert control.table.commit(
+        call.key, control.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
     )
-    assert desk.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
-    assert desk.record(b"dora").version > call.version
+    assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert control.record(b"dora").version > call.version
 
 
-def test_dlg_end_dlg_retries_after_concurrent_change(desk, monkeypatch):
-    desk.add(b"dora", 4, DialogState.EARLY, 9)
-    call, want_end = desk.record(b"dora"), dialog_base.mark_for_termination
+def test_dlg_end_dlg_retries_after_concurrent_change(control, monkeypatch):
+    control.add(b"dora", 4, DialogState.EARLY, 9)
+    call, want_end = control.record(b"dora"), dialog_base.mark_for_termination
 
     def overtaken(record: DialogRecord, now: int) -> bool:
         monkeypatch.setattr(dialog_base, "mark_for_termination", want_end)
-        assert desk.table.commit(
-            call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
+        assert control.table.commit(
+            call.key, control.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
         )
         return want_end(record, now)
 
     monkeypatch.setattr(dialog_base, "mark_for_termination", overtaken)
-    assert desk.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
-    assert desk.record(b"dora").flags & at.FLAG_END_REQUESTED
+    assert control.call("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert control.record(b"dora").flags & at.FLAG_END_REQUESTED
 
 
-def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch):
+def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(control, monkeypatch):
     def overtaken(_: int) -> str:
         monkeypatch.undo()
-        assert desk.call("b2b_bridge", dialog_id="call-anna", new_uri="sip:first@x.y") == "OK"
+        assert control.call("b2b_bridge", dialog_id="call-anna", new_uri="sip:first@x.y") == "OK"
         return "late"
 
     monkeypatch.setattr("secrets.token_hex", overtaken)
-    assert desk.error_of("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
-    assert b"sip:first@x.y" in desk.record(b"anna").transfer_state
+    assert control.error_of("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
+    assert b"sip:first@x.y" in control.record(b"anna").transfer_state
 
 
-def test_dialog_counters_go_to_row_of_acting_process(desk):
-    call = create_dialog_tracker(desk.child, HybridClock()).create(invite(1), b"s:1")
-    rows = [desk.child.tables.process_table.counters(slot) for slot in (0, desk.child.process_row)]
+def test_dialog_counters_go_to_row_of_acting_process(control):
+    call = create_dialog_tracker(control.child, HybridClock()).create(invite(1), b"s:1")
+    rows = [
+        control.child.tables.process_table.counters(slot) for slot in (0, control.child.process_row)
+    ]
     assert (call is not None, [row.get(PROCESSED_DIALOGS) for row in rows]) == (True, [0, 1])
 
 
-def test_ambiguous_call_id_selects_first_call(desk):
-    desk.add(b"anna", 9, tag=b"of a transfer")
-    desk.add(b"zoe", 8, tag=b"of a transfer")
-    desk.add(b"zoe", 7)
-    desk.add(b"dora", 5, DialogState.EARLY, tag=b"of a transfer")
-    desk.add(b"dora", 6, ago_ms=9)
-    assert desk.call("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
+def test_ambiguous_call_id_selects_first_call(control):
+    control.add(b"anna", 9, tag=b"of a transfer")
+    control.add(b"zoe", 8, tag=b"of a transfer")
+    control.add(b"zoe", 7)
+    control.add(b"dora", 5, DialogState.EARLY, tag=b"of a transfer")
+    control.add(b"dora", 6, ago_ms=9)
+    assert control.call("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
     for name in ("anna", "zoe", "dora"):
-        assert desk.call("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
-        assert desk.record(name.encode()).flags & at.FLAG_END_REQUESTED
+        assert control.call("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
+        assert control.record(name.encode()).flags & at.FLAG_END_REQUESTED
 
 
-def test_scenario_with_oversized_context_leaves_no_dialog(desk):
-    asked = {"scenario_id": "desk", "entity1": "a,sip:a@example.com,Ann", "entity2": "b,sip:b@x.y"}
-    assert desk.error_of("b2b_trigger_scenario", **asked, context=f"a={'x' * 70_000}")[0] == 503
-    assert len(desk.call("dlg_list")["Dialogs"]) == 3
+def test_scenario_with_oversized_context_leaves_no_dialog(control):
+    params = {"scenario_id": "desk", "entity1": "a,sip:a@example.com,Ann", "entity2": "b,sip:b@x.y"}
+    assert control.error_of("b2b_trigger_scenario", **params, context=f"a={'x' * 70_000}")[0] == 503
+    assert len(control.call("dlg_list")["Dialogs"]) == 3
 
 
 @pytest.mark.parametrize("renegotiates", [False, True])
 def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     dialog = child.config.dialog.model_copy(update={"renegotiate": renegotiates})
     child.config = child.config.model_copy(update={"dialog": dialog})
-    desk = DialogCommands(child)
+    control = DialogCommands(child)
     music = "sip:music@example.com"
-    given = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
-    assert desk.call("b2b_bridge", **given) == "OK"
-    plan = TransferState.decode(desk.record(b"anna").transfer_state)
+    params = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
+    assert control.call("b2b_bridge", **params) == "OK"
+    plan = TransferState.decode(control.record(b"anna").transfer_state)
     assert (plan.needs_transferee_offer, plan.moh_uri, plan.control_command) == (
         renegotiates,
         music.encode(),
         b"b2b_bridge",
     )
     parties = {"entity1": "a,sip:a@example.com,Doe, Ann", "entity2": "b,sip:b@example.com, Ben"}
-    assert desk.call("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
-    (call,) = (each for each in desk.call("dlg_list")["Dialogs"] if "b2b" in each["callid"])
+    assert control.call("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
+    (call,) = (each for each in control.call("dlg_list")["Dialogs"] if "b2b" in each["callid"])
     key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
     plan = TransferState.decode(
-        (record := decode(key, desk.table.read_with_commit_stamp(key)[0])).transfer_state
+        (record := decode(key, control.table.read_with_commit_stamp(key)[0])).transfer_state
     )
     assert (
         plan.needs_transferee_offer,
@@ -291,38 +293,38 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     assert b";branch=z9hG4bK" in plan.refer_request
     assert record.flags & at.FLAG_HAS_BRIDGE_STATE
     assert read_bridge(encode(record)) is not None
-    then = TransferState.decode(plan.follow_up_transfer)
-    assert (plan.control_command, then.control_command, then.has_transferor_left) == (
+    follow_up = TransferState.decode(plan.follow_up_transfer)
+    assert (plan.control_command, follow_up.control_command, follow_up.has_transferor_left) == (
         *[b"b2b_trigger_scenario"] * 2,
         1,
     )
-    assert b'To: "Ben" <sip:a@example.com>' in then.refer_request, (
+    assert b'To: "Ben" <sip:a@example.com>' in follow_up.refer_request, (
         "the identity that the party sees as its caller"
     )
-    assert then.target_call_key != key, "each party has its own dialog"
+    assert follow_up.target_call_key != key, "each party has its own dialog"
 
 
 @pytest.mark.parametrize(
-    ("content", "told"), [("dialogs", "yes"), ("profiles", "yes"), ("limits", "no")]
+    ("content", "expected"), [("dialogs", "yes"), ("profiles", "yes"), ("limits", "no")]
 )
-def test_profile_is_shown_as_replicated_if_peers_share_it(desk, content, told):
+def test_profile_is_shown_as_replicated_if_peers_share_it(control, content, expected):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": [content]}
     cluster = ClusterSettings.model_validate(pair)
-    desk.child.config = desk.child.config.model_copy(update={"cluster": cluster})
-    assert desk.call("profile_get_size", profile="all")["Profile"]["replicated"] == told
+    control.child.config = control.child.config.model_copy(update={"cluster": cluster})
+    assert control.call("profile_get_size", profile="all")["Profile"]["replicated"] == expected
 
 
-@pytest.mark.parametrize("shown", ['Anna"', "Anna\\", "An\nna"])
-def test_display_name_that_breaks_quoting_is_rejected(shown):
+@pytest.mark.parametrize("display_name", ['Anna"', "Anna\\", "An\nna"])
+def test_display_name_that_breaks_quoting_is_rejected(display_name):
     assert (
         parse_entity("client1", "1,sip:ben@example.com,Anna").build_from_header(b"") == b'"Anna" <>'
     )
     with pytest.raises(CommandError, match="Bad format for client1"):
-        parse_entity("client1", f"1,sip:ben@example.com,{shown}")
+        parse_entity("client1", f"1,sip:ben@example.com,{display_name}")
 
 
 def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
-    desk = DialogCommands(child)
+    control = DialogCommands(child)
     tracker = create_dialog_tracker(child, HybridClock())
     assert tracker is not None
     for level in ("info", "debug"):
@@ -334,61 +336,64 @@ def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     assert dialog is not None
     dialog.set_variable(b"a", b"b")
     dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    told = [line for line in lines if "dialog state changed" in line]
-    assert len(told) == 1
-    assert f" id=7.10.1 db_id={desk.record(b'anna').db_id} " in told[0]
-    assert "callid=call-anna from_tag=tag-anna to_tag=bob old_state=4 new_state=5" in told[0]
-    record = desk.record(b"anna")
+    logged = [line for line in lines if "dialog state changed" in line]
+    assert len(logged) == 1
+    assert f" id=7.10.1 db_id={control.record(b'anna').db_id} " in logged[0]
+    assert "callid=call-anna from_tag=tag-anna to_tag=bob old_state=4 new_state=5" in logged[0]
+    record = control.record(b"anna")
     assert record.state == DialogState.DELETED
     forked = [*record.callees, Leg(b"latest", b"sip:c@192.0.2.3")]
-    for record.callees, shown in ((forked, "latest"), ([], '""')):
+    for record.callees, logged_tag in ((forked, "latest"), ([], '""')):
         tracker.store.on_dialog_state_change(record.key, 4, encode(record))
-        assert f" to_tag={shown} " in lines[-1]
+        assert f" to_tag={logged_tag} " in lines[-1]
 
 
-def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
+def test_profile_end_dlgs_sends_heartbeat_after_each_call(control, monkeypatch):
     for name in ("anna", "ben", "carl"):
-        desk.call("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
+        control.call("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
     ended = []
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: ended.append(len(desk.internal_messages()))
+        ChildProcessContext, "heartbeat", lambda _: ended.append(len(control.internal_messages()))
     )
-    assert desk.call("profile_end_dlgs", profile="all") == "OK"
+    assert control.call("profile_end_dlgs", profile="all") == "OK"
     assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "heartbeats are also sent during the search"
 
 
-def test_oversized_variable_or_headers_are_rejected_without_change(desk):
+def test_oversized_variable_or_headers_are_rejected_without_change(control):
     long = "x" * 70_000
     variable = {"dlg_val_name": "a", "dlg_val_value": long, "DID": "call-anna"}
-    assert desk.error_of("dlg_push_var", **variable) == (
+    assert control.error_of("dlg_push_var", **variable) == (
         -32_602,
         "The variable does not fit into the dialog",
     )
     headers = {"dialog_id": "call-anna", "extra_hdrs": f"X: {long}"}
-    assert desk.error_of("dlg_end_dlg", **headers) == (
+    assert control.error_of("dlg_end_dlg", **headers) == (
         -32_602,
         "The extra headers do not fit into the dialog",
     )
-    assert (desk.record(b"anna").flags & at.FLAG_END_REQUESTED, desk.internal_messages()) == (0, [])
+    assert (control.record(b"anna").flags & at.FLAG_END_REQUESTED, control.internal_messages()) == (
+        0,
+        [],
+    )
 
 
-def test_gateway_profile_is_not_listed_without_gateways(desk):
-    assert desk.call("list_all_profiles") == {"Profiles": [{"name": "all", "has value": False}]}
+def test_gateway_profile_is_not_listed_without_gateways(control):
+    assert control.call("list_all_profiles") == {"Profiles": [{"name": "all", "has value": False}]}
 
 
-def test_unanswered_call_with_non_utf_8_call_id_is_listed(desk):
+def test_unanswered_call_with_non_utf_8_call_id_is_listed(control):
     record = DialogRecord(dialog_key(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
-    assert desk.table.commit(record.key, 0, encode(record), 2**31, 0)
-    shown = desk.call("dlg_list", callid="call-\\xff")["Dialog"]
-    assert (shown["callee_cseq"], shown["CALLEES"]) == ("0", [])
+    assert control.table.commit(record.key, 0, encode(record), 2**31, 0)
+    listed = control.call("dlg_list", callid="call-\\xff")["Dialog"]
+    assert (listed["callee_cseq"], listed["CALLEES"]) == ("0", [])
 
 
-def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
-    for named in ("call-anna", "call-ben;tag-ben;bob"):
-        assert desk.call("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
-    assert desk.call("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
+def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(control):
+    for dialog_id in ("call-anna", "call-ben;tag-ben;bob"):
+        assert control.call("b2b_bridge", dialog_id=dialog_id, new_uri="sip:d@example.com") == "OK"
+    assert control.call("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
     plans = [
-        TransferState.decode(desk.record(name).transfer_state)
+        TransferState.decode(control.record(name).transfer_state)
         for name in (b"anna", b"ben", b"carl")
     ]
     assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], (
@@ -396,10 +401,10 @@ def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
     )
 
 
-def test_b2bua_call_is_listed_as_b2b_session(desk):
-    call = desk.record(b"ben")
+def test_b2bua_call_is_listed_as_b2b_session(control):
+    call = control.record(b"ben")
     call.topology_hiding = encode_pairs([(b"", FLAG_B2BUA)])
-    assert desk.table.commit(
-        call.key, desk.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
+    assert control.table.commit(
+        call.key, control.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
     )
-    assert [each["key"] for each in desk.call("b2b_list")["Tuples"]] == ["7.10.2"]
+    assert [each["key"] for each in control.call("b2b_list")["Tuples"]] == ["7.10.2"]

@@ -77,20 +77,20 @@ WALL = 1_800_000_000_000
 def pages(child: ChildProcessContext) -> HealthSources:
     """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
     tables = child.tables
-    for place in (0, 1):
-        tables.worker_table.init_slot(place, 1, WorkerCommand.SERVE)
-        tables.worker_table.report_phase(place, WorkerPhase.SERVING)
+    for index in (0, 1):
+        tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
+        tables.worker_table.report_phase(index, WorkerPhase.SERVING)
         tables.process_table.claim_row(
-            FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
+            FIRST_WORKER_ROW + index, 50 + index, f"udp worker {index + 1}", 1_001
         )
-        tables.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW - 100)
+        tables.process_table.record_heartbeat(FIRST_WORKER_ROW + index, NOW - 100)
     tables.process_table.record_heartbeat(0, NOW - 500)
     return get_health_sources(tables)
 
 
 def status_and_reason(pages: HealthSources, later_ms: int = 0) -> tuple[int, str]:
-    found = evaluate_health(pages, NOW + later_ms, WALL + later_ms)
-    return int(found.status), found.reason
+    result = evaluate_health(pages, NOW + later_ms, WALL + later_ms)
+    return int(result.status), result.reason
 
 
 def test_first_worker_row_matches_supervisor_layout():
@@ -101,10 +101,10 @@ def test_a_server_serves_once_a_worker_does(child, pages):
     assert status_and_reason(pages) == (0, "serving")
     pages.process_table.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
     assert status_and_reason(pages) == (0, "serving")
-    for place in (0, 1):
-        pages.worker_table.reset_phase(place)
-        pages.process_table.claim_row(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
-        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW)
+    for index in (0, 1):
+        pages.worker_table.reset_phase(index)
+        pages.process_table.claim_row(FIRST_WORKER_ROW + index, 60 + index, "udp worker", 1_001)
+        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + index, NOW)
     assert status_and_reason(pages) == (1, "not serving: the server is starting")
     pages.worker_table.set_stopping()
     assert status_and_reason(pages) == (1, "not serving: the server is stopping")
@@ -122,15 +122,24 @@ def test_missing_heartbeats_are_reported(pages):
         pages.process_table.record_heartbeat(leaving, 1),
     )
     assert status_and_reason(pages, 599)[0] == 0
-    assert status_and_reason(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
+    assert status_and_reason(pages, 600) == (
+        1,
+        "not serving: no heartbeat from any process for 0.7 s",
+    )
     pages.process_table.record_heartbeat(0, NOW + 400)  # so only the workers are busy
     assert status_and_reason(pages, 800)[0] == 0
-    assert status_and_reason(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
+    assert status_and_reason(pages, 1_000) == (
+        1,
+        "not serving: no heartbeat from any process for 1.1 s",
+    )
     pages.process_table.record_heartbeat(FIRST_WORKER_ROW, NOW + 1_900)
     assert status_and_reason(pages, 1_899)[0] == 0
-    assert status_and_reason(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
-    for place in (0, 1):
-        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, NOW + 10_400)
+    assert status_and_reason(pages, 1_900) == (
+        1,
+        "not serving: no heartbeat from udp worker 2 for 2.0 s",
+    )
+    for index in (0, 1):
+        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + index, NOW + 10_400)
     assert status_and_reason(pages, 10_399)[0] == 0
     assert "the supervisor is frozen" in status_and_reason(pages, 10_400)[1]
 
@@ -149,8 +158,8 @@ def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
 
 
 def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
-    for place in (0, 1):
-        pages.process_table.release_row(FIRST_WORKER_ROW + place)
+    for index in (0, 1):
+        pages.process_table.release_row(FIRST_WORKER_ROW + index)
     assert status_and_reason(pages, 5_000) == (1, "not serving: the server is starting")
 
 
@@ -161,7 +170,7 @@ def database(state: str, loaded: bool) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("page", "status", "why"),
+    ("page", "status", "reason"),
     [
         (b"", 1, "not serving: the data has not been loaded from the database yet"),
         (
@@ -174,14 +183,14 @@ def database(state: str, loaded: bool) -> bytes:
         (database("up", True), 0, "serving"),
     ],
 )
-def test_health_depends_on_database_load_state(child, pages, page, status, why):
+def test_health_depends_on_database_load_state(child, pages, page, status, reason):
     if page:
         pages.storage_status.write(page)
     assert status_and_reason(pages) == (0, "serving"), (
         "without a database, the status is left over from an earlier run"
     )
     pages.process_table.claim_row(1, 40, "storage", 1_001)
-    assert status_and_reason(pages) == (status, why)
+    assert status_and_reason(pages) == (status, reason)
     assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
     commands = CommandRegistry(child)
     if status == 1:
@@ -195,7 +204,7 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
 
 
 @pytest.mark.parametrize(
-    ("status", "peer", "why"),
+    ("status", "peer", "reason"),
     [
         ({}, {}, ""),
         ({"synced": False, "why": "not synced: just started"}, {}, "just started"),
@@ -205,7 +214,7 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
         ({}, {"next_hop": 0, "heard_ms_ago": 10**12}, ""),  # the peer shut down cleanly
     ],
 )
-def test_health_reflects_cluster_synchronization(child, pages, status, peer, why):
+def test_health_reflects_cluster_synchronization(child, pages, status, peer, reason):
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
     page = child.tables.cluster_status = SharedByteString.create(None)
     pages = get_health_sources(child.tables)
@@ -213,8 +222,8 @@ def test_health_reflects_cluster_synchronization(child, pages, status, peer, why
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": each} for each in (others, cluster)]
     page.write(json.dumps({"at": WALL, "clusters": clusters}).encode())
-    said = f"serving, but not synchronised: {why}" if why else "serving"
-    assert status_and_reason(pages) == (2 if why else 0, said)
+    expected = f"serving, but not synchronised: {reason}" if reason else "serving"
+    assert status_and_reason(pages) == (2 if reason else 0, expected)
     assert evaluate_health(pages, NOW, WALL + 5_000) == evaluate_health(pages, NOW, WALL)
     assert "no cluster status update for 5 s" in evaluate_health(pages, NOW, WALL + 5_001).reason
 
@@ -234,15 +243,15 @@ def test_possible_split_brain_is_reported(pages):
 def test_health_without_server_and_with_invalid_config(tmp_path, capsys, monkeypatch):
     file = tmp_path / "s.toml"
     file.write_text("")
-    words = "health", "-c", str(file)
+    arguments = "health", "-c", str(file)
     stopped = (1, f"not serving: no server is running in {tmp_path}/var\n", "")
-    assert run_cli(capsys, monkeypatch, *words) == stopped
+    assert run_cli(capsys, monkeypatch, *arguments) == stopped
     (tmp_path / "var").mkdir()
     # stale lock file of a dead server
     (tmp_path / "var" / "sipherd.lock").write_text(f"{os.getpid()}\n")
-    assert run_cli(capsys, monkeypatch, *words) == stopped
+    assert run_cli(capsys, monkeypatch, *arguments) == stopped
     file.write_text("[node]\nruntime_dir = 3\n")
-    status, _, err = run_cli(capsys, monkeypatch, *words)
+    status, _, err = run_cli(capsys, monkeypatch, *arguments)
     assert (status, "must be a directory path" in err) == (int(HealthStatus.UNKNOWN), True)
 
 
@@ -251,8 +260,8 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
     tmp_path.chmod(0)
     os.seteuid(user or 65_534)
     try:
-        found = health.check_health(tmp_path)
-        assert (found.status, found.is_serving) == (HealthStatus.UNKNOWN, False)
+        result = health.check_health(tmp_path)
+        assert (result.status, result.is_serving) == (HealthStatus.UNKNOWN, False)
         for send_request in (
             partial(send_command, tmp_path, "ps", []),
             partial(reload_server, tmp_path),
@@ -276,7 +285,9 @@ class Waiter:
         monkeypatch.setattr(time, "sleep", self.sleep)
         monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
         monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
-        monkeypatch.setattr(os, "kill", lambda *given: self.signals.append((self.slept, *given)))
+        monkeypatch.setattr(
+            os, "kill", lambda *arguments: self.signals.append((self.slept, *arguments))
+        )
 
     def sleep(self, _: float) -> None:
         self.slept += 1
@@ -291,8 +302,8 @@ class Waiter:
 def waiter(
     child: ChildProcessContext, pages: HealthSources, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Waiter]:
-    yield (made := Waiter(child, monkeypatch))
-    os.close(made.lock)
+    yield (fake := Waiter(child, monkeypatch))
+    os.close(fake.lock)
 
 
 @pytest.mark.parametrize(
@@ -307,8 +318,8 @@ def waiter(
 def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
     if state == "stops":
         pages.worker_table.set_stopping()
-    for place in (0, 1) if state in ("slow", "frozen") else ():
-        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + place, 1)
+    for index in (0, 1) if state in ("slow", "frozen") else ():
+        pages.process_table.record_heartbeat(FIRST_WORKER_ROW + index, 1)
     if state == "frozen":
         (
             pages.process_table.claim_row(0, UNUSED_PID, "supervisor", 1_001),
@@ -323,12 +334,15 @@ def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
 
 
 def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
-    def gone(pid: int, number: int) -> None:
+    def no_such_process(pid: int, number: int) -> None:
         waiter.signals.append((pid, number))
         raise ProcessLookupError
 
-    monkeypatch.setattr(os, "kill", gone)
-    waiter.actions_by_sleep = {1: partial((waiter.directory / LOCK_FILE).write_text, "4242"), 3: waiter.end}
+    monkeypatch.setattr(os, "kill", no_such_process)
+    waiter.actions_by_sleep = {
+        1: partial((waiter.directory / LOCK_FILE).write_text, "4242"),
+        3: waiter.end,
+    }
     stop_server(waiter.directory)
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
@@ -379,23 +393,27 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
 
     assert (health.check_health(waiter.directory).reason, waiter.slept) == ("serving", 0)
     SharedByteString.create(str(waiter.directory / "cluster.status"))
-    heard = health.watch_health(waiter.directory)
-    assert (next(heard).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
+    watch = health.watch_health(waiter.directory)
+    assert (next(watch).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
     (waiter.directory / "cluster.status").unlink()
-    assert (next(heard).status, waiter.slept) == (HealthStatus.SERVING, 1)
+    assert (next(watch).status, waiter.slept) == (HealthStatus.SERVING, 1)
     waiter.slept = 0
     (file := waiter.directory / "s.toml").write_text('node.runtime_dir = "."')
-    waiter.actions_by_sleep = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.worker_table.set_stopping}
+    waiter.actions_by_sleep = {
+        1: partial(beat, 1),
+        7: partial(beat, NOW),
+        9: pages.worker_table.set_stopping,
+    }
     waiter.actions_by_sleep[40] = lambda: 1 / 0  # ends the watch
-    with open(waiter.directory / "heard", "w") as heard, redirect_stdout(heard):
+    with open(waiter.directory / "heard", "w") as watch, redirect_stdout(watch):
         assert quick_commands.pid(file) == 0
         with pytest.raises(ZeroDivisionError):
             quick_commands.health(file, watch=True)
-        said = (waiter.directory / "heard").read_text()
-    assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
-    began = waiter.slept
+        output = (waiter.directory / "heard").read_text()
+    assert output == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
+    started_at = waiter.slept
     assert health.check_health(waiter.directory).status is HealthStatus.NOT_SERVING
-    assert waiter.slept - began == 8, (
+    assert waiter.slept - started_at == 8, (
         "one second in total, even if a busy machine allows fewer checks"
     )
 
@@ -423,7 +441,7 @@ CLUSTER = {"clusters": [{"status": STATUS, "list": LISTED}]}
 
 
 @pytest.fixture
-def whole(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
+def full_node(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
     """Yield a node with all features enabled."""
     text = f"""
     node = {{ id = 1, secret = "0123456789abcdef", runtime_dir = "{tmp_path}" }}
@@ -468,57 +486,57 @@ def samples(child: ChildProcessContext) -> dict[str, float]:
     }
 
 
-def test_every_statistic_has_a_metric_of_its_own(whole):
-    whole.tables.process_table.counters(3).add(counters.RCV_REQUESTS, 5)
-    whole.tables.process_table.counters(3).set(counters.TM_INUSE_TRANSACTIONS, 2)
-    found = samples(whole)
-    for name, kind in NodeStatistics(whole).select_statistic_types(["all"]).items():
+def test_every_statistic_has_a_metric_of_its_own(full_node):
+    full_node.tables.process_table.counters(3).add(counters.RCV_REQUESTS, 5)
+    full_node.tables.process_table.counters(3).set(counters.TM_INUSE_TRANSACTIONS, 2)
+    values = samples(full_node)
+    for name, kind in NodeStatistics(full_node).select_statistic_types(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
         assert name in counters.COLUMN_BY_NAME or name in COMPUTED_STATISTICS, name
-        ending = "_total" if kind == "incremental" else ""
-        assert to_prometheus_name(name) + ending in found or name.startswith("pkmem:"), name
+        suffix = "_total" if kind == "incremental" else ""
+        assert to_prometheus_name(name) + suffix in values or name.startswith("pkmem:"), name
     assert (
         len({to_prometheus_name(name) for name in counters.COUNTER_NAMES}) == counters.COUNTER_COUNT
     )
-    assert found["sipherd_core_rcv_requests_total"] == 5
-    assert found["sipherd_tm_inuse_transactions"] == 2
-    assert found["sipherd_usrloc_location_expires_total"] == 0
-    assert found["sipherd_receive_drops_total"] == 0
-    assert found["sipherd_location_capacity"] == 1_000
-    assert found["sipherd_dialog_capacity"] == 100
+    assert values["sipherd_core_rcv_requests_total"] == 5
+    assert values["sipherd_tm_inuse_transactions"] == 2
+    assert values["sipherd_usrloc_location_expires_total"] == 0
+    assert values["sipherd_receive_drops_total"] == 0
+    assert values["sipherd_location_capacity"] == 1_000
+    assert values["sipherd_dialog_capacity"] == 100
     assert (
         b"# HELP sipherd_core_timestamp Seconds since the server started.\n"
-        in NodePrometheusCollector(whole).render_text()
+        in NodePrometheusCollector(full_node).render_text()
     )
 
 
-def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
+def test_metrics_include_peer_calls_and_omit_unknown_values(full_node, monkeypatch):
     reserved = {"real_used_size": 5_000}
     monkeypatch.setattr(
         metrics,
         "read_private_memory_stats",
         lambda _: read_private_memory_stats(os.getpid()) | reserved,
     )
-    table = whole.tables.profiles
+    table = full_node.tables.profiles
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
     assert table.store_peer_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
     (
-        whole.config_reload_state.set_active_revision(3, 7),
-        whole.config_reload_state.set_active_revision(0, 6),
+        full_node.config_reload_state.set_active_revision(3, 7),
+        full_node.config_reload_state.set_active_revision(0, 6),
     )
-    found = samples(whole)
-    assert found["sipherd_profile_dialogs profile=trunk"] == 3 + 4
-    assert found["sipherd_process_edition process=udp worker 1"] == 7
-    assert found["sipherd_configuration_edition"] == 1
-    memory = found["sipherd_process_memory_bytes process=supervisor"]
-    capacity = found["sipherd_process_memory_capacity_bytes process=supervisor"]
+    values = samples(full_node)
+    assert values["sipherd_profile_dialogs profile=trunk"] == 3 + 4
+    assert values["sipherd_process_edition process=udp worker 1"] == 7
+    assert values["sipherd_configuration_edition"] == 1
+    memory = values["sipherd_process_memory_bytes process=supervisor"]
+    capacity = values["sipherd_process_memory_capacity_bytes process=supervisor"]
     assert memory == 5_000
     assert capacity == read_private_memory_stats(os.getpid())["total_size"]
-    assert 'sipherd_database_up database=mysql://db"1"/x' in found
-    assert "sipherd_peer_unseen cluster=1 node=2" not in found
-    assert found["sipherd_peer_clock_offset_seconds cluster=1 node=2"] == 0
-    assert found["sipherd_cluster_report_age_seconds"] >= 60
+    assert 'sipherd_database_up database=mysql://db"1"/x' in values
+    assert "sipherd_peer_unseen cluster=1 node=2" not in values
+    assert values["sipherd_peer_clock_offset_seconds cluster=1 node=2"] == 0
+    assert values["sipherd_cluster_report_age_seconds"] >= 60
 
 
 def test_gateways_have_metrics_without_dialog_tracking(child):
@@ -528,13 +546,13 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
     table.find_or_allocate_row(b"north", 1)
     table.write_u32(table.find_or_allocate_row(b"south", 1), IS_DISABLED_FIELD, 1)
     table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE_FIELD, 0 + 1)
-    found = samples(child)
+    values = samples(child)
     assert [
-        found[f"sipherd_gateway_{figure} gateway={name}"]
+        values[f"sipherd_gateway_{metric} gateway={name}"]
         for name in ("north", "south")
-        for figure in ("enabled", "calls", "capacity")
+        for metric in ("enabled", "calls", "capacity")
     ] == [1, 0, 5, 0, 0, 0]
-    assert not any("gateway=new" in name for name in found), "no worker knows the gateway yet"
+    assert not any("gateway=new" in name for name in values), "no worker knows the gateway yet"
 
 
 def test_policy_counters_can_be_reset(child):
@@ -545,23 +563,23 @@ def test_policy_counters_can_be_reset(child):
     assert [*NodeStatistics(child).select_values(["policy:"]).values()] == [0, 5, 0]
 
 
-def test_each_cluster_has_metrics_once_its_status_is_published(whole):
+def test_each_cluster_has_metrics_once_its_status_is_published(full_node):
     second = {"status": STATUS | {"cluster_id": 2}, "list": LISTED}
-    known = {"clusters": [*CLUSTER["clusters"], second], "at": wall_ms() + 10**9}
-    whole.tables.cluster_status.write(orjson.dumps(known))
-    found = samples(whole)
-    assert found["sipherd_peer_up cluster=2 node=3"] == 0
-    assert found["sipherd_clusterer_clusterer_nodes"] == 2
-    assert found["sipherd_cluster_report_age_seconds"] == 0, "the clock was set back"
-    for page in (whole.tables.cluster_status, whole.tables.storage_status):
+    status_page = {"clusters": [*CLUSTER["clusters"], second], "at": wall_ms() + 10**9}
+    full_node.tables.cluster_status.write(orjson.dumps(status_page))
+    values = samples(full_node)
+    assert values["sipherd_peer_up cluster=2 node=3"] == 0
+    assert values["sipherd_clusterer_clusterer_nodes"] == 2
+    assert values["sipherd_cluster_report_age_seconds"] == 0, "the clock was set back"
+    for page in (full_node.tables.cluster_status, full_node.tables.storage_status):
         page.write(b"")
-    found = samples(whole)
-    assert found["sipherd_clusterer_clusterer_nodes"] == 0
-    assert not [name for name in found if name.startswith(("sipherd_database_", "sipherd_peer_"))]
+    values = samples(full_node)
+    assert values["sipherd_clusterer_clusterer_nodes"] == 0
+    assert not [name for name in values if name.startswith(("sipherd_database_", "sipherd_peer_"))]
 
 
-def test_derived_statistics_are_read_from_tables(whole):
-    tables, began = whole.tables, int(time.time())
+def test_derived_statistics_are_read_from_tables(full_node):
+    tables, started_at = full_node.tables, int(time.time())
     tables.process_table.counters(3).add(counters.DNS_QUERIES, 4)
     assert tables.location.commit(b"a@example.com", 0, b"record", 2**31, 3)
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
@@ -570,13 +588,13 @@ def test_derived_statistics_are_read_from_tables(whole):
             call.key, 0, encode(call), 2**31, dialog_gauge_increment(state)
         )
     nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
-    known = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
-    tables.cluster_status.write(orjson.dumps(known))
-    for place in (0, 1):
-        tables.inbox(place).push(0, b"", 0, bytes(300))
+    status_page = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
+    tables.cluster_status.write(orjson.dumps(status_page))
+    for index in (0, 1):
+        tables.inbox(index).push(0, b"", 0, bytes(300))
     assert tables.subscriptions.commit(b"a@example.com", 0, b"record", 2**31, 5)
-    statistics = NodeStatistics(whole)
-    found = statistics.select_values(["all"])
+    statistics = NodeStatistics(full_node)
+    values = statistics.select_values(["all"])
     assert {
         "dns:dns_total_queries": 4,
         "usrloc:registered_users": 1,
@@ -589,13 +607,15 @@ def test_derived_statistics_are_read_from_tables(whole):
         "clusterer:clusterer_nodes": 3,
         "clusterer:clusterer_nodes_up": 2,
         "clusterer:clusterer_nodes_down": 1,
-        "shmem:total_size": (whole.config.node.runtime_dir / "location.table").stat().st_size,
-        "shmem:free_size": found["shmem:total_size"] - found["shmem:used_size"],
-        "shmem:real_used_size": found["shmem:used_size"],
-    }.items() <= found.items()
-    assert 0 < found["shmem:used_size"] < found["shmem:total_size"]
-    assert found["sipherd:inbox_used_bytes"] >= 600
-    assert began - 1_000 <= found["core:timestamp"] < began, "the time of the server's start"
+        "shmem:total_size": (full_node.config.node.runtime_dir / "location.table").stat().st_size,
+        "shmem:free_size": values["shmem:total_size"] - values["shmem:used_size"],
+        "shmem:real_used_size": values["shmem:used_size"],
+    }.items() <= values.items()
+    assert 0 < values["shmem:used_size"] < values["shmem:total_size"]
+    assert values["sipherd:inbox_used_bytes"] >= 600
+    assert started_at - 1_000 <= values["core:timestamp"] < started_at, (
+        "the time of the server's start"
+    )
     assert statistics.select_statistic_types(["dns_total_queries"]) == {
         "dns:dns_total_queries": "incremental"
     }
@@ -604,17 +624,17 @@ def test_derived_statistics_are_read_from_tables(whole):
 def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
 
-    def figures() -> tuple[float, float, int]:
-        found, health = samples(child), asyncio.run(endpoint.handle_request(b"/health"))
-        return found["sipherd_serving"], found["sipherd_synchronised"], health.status
+    def health_metrics() -> tuple[float, float, int]:
+        values, health = samples(child), asyncio.run(endpoint.handle_request(b"/health"))
+        return values["sipherd_serving"], values["sipherd_synchronised"], health.status
 
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
-    assert figures() == (1, 1, 200)
+    assert health_metrics() == (1, 1, 200)
     pages.process_table.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
     pages.storage_status.write(database("down", True))
-    assert figures() == (1, 0, 200)
+    assert health_metrics() == (1, 0, 200)
     pages.worker_table.set_stopping()
-    assert figures() == (0, 0, 503)
+    assert health_metrics() == (0, 0, 503)
 
 
 @pytest.mark.parametrize(
@@ -632,8 +652,8 @@ def test_impairment_reaches_health_endpoints_and_metrics(
     child.tables.cluster_status = SharedByteString.create(None)
     cluster = {"at": wall_ms() + 10**9, "clusters": [], "hand_over_to": successor}
     child.tables.cluster_status.write(orjson.dumps(cluster))
-    found = health.current_health(get_health_sources(child.tables))
-    assert (found.status, found.reason.rpartition(": ")[2]) == (status, "broken")
+    result = health.current_health(get_health_sources(child.tables))
+    assert (result.status, result.reason.rpartition(": ")[2]) == (status, "broken")
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
     statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/live")]
     assert statuses == [readiness, 200]
@@ -643,8 +663,8 @@ def test_impairment_reaches_health_endpoints_and_metrics(
     assert gauges["sipherd_handing_over"] == bool(successor)
 
 
-def test_message_counters_and_latency_histograms(whole):
-    row = whole.tables.process_table.counters(3)
+def test_message_counters_and_latency_histograms(full_node):
+    row = full_node.tables.process_table.counters(3)
     row.add(measures.RECEIVED_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE"), 4)
     row.add(measures.SENT_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("INVITE"), 2)
     row.add(measures.SENT_BY_STATUS_COLUMN + 503 - measures.FIRST_STATUS_CODE, 6)
@@ -654,23 +674,25 @@ def test_message_counters_and_latency_histograms(whole):
     row.add(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT - 1, 2)
     row.add(measures.QUEUE_TIME_COLUMN + measures.HISTOGRAM_BUCKET_COUNT, 5_250_000)
     row.add(measures.PROCESSING_TIME_COLUMN + measures.COLUMNS_PER_HISTOGRAM, 1)
-    found = samples(whole)
-    assert found["sipherd_requests_received_total method=BYE"] == 4
-    assert found["sipherd_requests_received_total method=other"] == 0
-    assert found["sipherd_requests_sent_total method=INVITE"] == 2
-    answers = {name: count for name, count in found.items() if name.startswith("sipherd_responses")}
-    assert answers == {
+    values = samples(full_node)
+    assert values["sipherd_requests_received_total method=BYE"] == 4
+    assert values["sipherd_requests_received_total method=other"] == 0
+    assert values["sipherd_requests_sent_total method=INVITE"] == 2
+    response_counts = {
+        name: count for name, count in values.items() if name.startswith("sipherd_responses")
+    }
+    assert response_counts == {
         "sipherd_responses_received_total code=486": 7,
         "sipherd_responses_received_total code=699": 1,
         "sipherd_responses_sent_total code=503": 6,
     }
-    assert found["sipherd_queue_delay_seconds_bucket le=0.0001"] == 0
-    assert found["sipherd_queue_delay_seconds_bucket le=0.00025"] == 3
-    assert found["sipherd_queue_delay_seconds_bucket le=1.0"] == 3
-    assert found["sipherd_queue_delay_seconds_bucket le=+Inf"] == 5
-    assert found["sipherd_queue_delay_seconds_count"] == 5
-    assert found["sipherd_queue_delay_seconds_sum"] == 5.25
-    assert found["sipherd_message_seconds_bucket kind=INVITE le=0.0001"] == 1
+    assert values["sipherd_queue_delay_seconds_bucket le=0.0001"] == 0
+    assert values["sipherd_queue_delay_seconds_bucket le=0.00025"] == 3
+    assert values["sipherd_queue_delay_seconds_bucket le=1.0"] == 3
+    assert values["sipherd_queue_delay_seconds_bucket le=+Inf"] == 5
+    assert values["sipherd_queue_delay_seconds_count"] == 5
+    assert values["sipherd_queue_delay_seconds_sum"] == 5.25
+    assert values["sipherd_message_seconds_bucket kind=INVITE le=0.0001"] == 1
 
 
 PROC_NET_UDP = """\
@@ -694,15 +716,15 @@ def test_drops_by_listener(monkeypatch):
 
 def test_disabled_features_have_no_metrics(child):
     child.tables.storage_status.write(orjson.dumps(STORAGE))  # left by an earlier run
-    found = samples(child)
-    assert "sipherd_usrloc_registered_users" in found
+    values = samples(child)
+    assert "sipherd_usrloc_registered_users" in values
     optional = (
         "sipherd_database_",
         "sipherd_peer_",
         "sipherd_profile_dialogs",
         "sipherd_dialog_capacity",
     )
-    assert not [name for name in found if name.startswith(optional)]
+    assert not [name for name in values if name.startswith(optional)]
 
 
 def exported(child: ChildProcessContext) -> set[str]:
@@ -712,21 +734,23 @@ def exported(child: ChildProcessContext) -> set[str]:
     return set(kinds) | {f"{name}_bucket" for name in kinds if kinds[name] == "histogram"}
 
 
-def test_the_dashboard_names_only_what_is_exported(whole):
+def test_the_dashboard_names_only_what_is_exported(full_node):
     dashboard = json.loads((ROOT / "conf" / "grafana.json").read_text())
-    asked = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
-    asked += [str(each["query"]) for each in dashboard["templating"]["list"]]
-    named = {name for text in asked for name in re.findall(r"\bsipherd_\w+", text)}
-    assert len(named) > 40
-    assert named <= exported(whole)
+    queries = [
+        target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())
+    ]
+    queries += [str(each["query"]) for each in dashboard["templating"]["list"]]
+    metric_names = {name for text in queries for name in re.findall(r"\bsipherd_\w+", text)}
+    assert len(metric_names) > 40
+    assert metric_names <= exported(full_node)
 
 
 @pytest.mark.parametrize("file", ["docs/monitoring.md", "conf/prometheus-alerts.yml"])
-def test_manual_and_alert_rules_name_only_exported_metrics(whole, file):
+def test_manual_and_alert_rules_name_only_exported_metrics(full_node, file):
     text = (ROOT / file).read_text()
-    named = set(re.findall(r"\bsipherd_\w+", text))
-    assert named
-    assert named <= exported(whole)
+    metric_names = set(re.findall(r"\bsipherd_\w+", text))
+    assert metric_names
+    assert metric_names <= exported(full_node)
 
 
 @pytest.mark.parametrize(
@@ -755,10 +779,10 @@ def test_manual_and_alert_rules_name_only_exported_metrics(whole, file):
     ],
 )
 def test_status_code_for_each_request(child, line, host, status):
-    answer = raw_http_response(
+    response = raw_http_response(
         MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b"\r\n" + host + b"\r\n"
     )
-    head, _, body = answer.partition(b"\r\n\r\n")
+    head, _, body = response.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 %d " % status)
     assert bool(body) == (not line.startswith(b"HEAD"))
 
@@ -767,11 +791,11 @@ def test_status_code_for_each_request(child, line, host, status):
     "line", [b"GET /health", b"GET http://sip.example.com/health", b"OPTIONS /", b"OPTIONS /health"]
 )
 def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
-    answer = raw_http_response(
+    response = raw_http_response(
         MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b" HTTP/1.0\r\n\r\n"
     )
-    assert answer.startswith(b"HTTP/1.1 503 ")
-    assert answer.endswith(b"not serving: the server is starting\n")
+    assert response.startswith(b"HTTP/1.1 503 ")
+    assert response.endswith(b"not serving: the server is starting\n")
 
 
 @pytest.mark.parametrize(
@@ -794,11 +818,11 @@ def test_foreign_host_header_gets_no_metrics(child, monkeypatch, path, name, sta
 
 def test_domain_added_by_reload_is_accepted_as_host(child):
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
-    request, found = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
+    request, statuses = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
     for domains in (("example.com",), ("new.example",)):
         child.config = with_setting(child.config, "node", "domains", domains)
-        found.append(raw_http_response(endpoint, request).split()[1])
-    assert found == [b"421", b"200"]
+        statuses.append(raw_http_response(endpoint, request).split()[1])
+    assert statuses == [b"421", b"200"]
 
 
 def test_incomplete_request_times_out(child, monkeypatch):
@@ -832,9 +856,9 @@ def test_cache_lifetime_starts_when_response_is_ready(child):
     )
 
 
-def test_internal_error_returns_500_and_is_logged(whole, lines):
-    whole.tables.storage_status.write(b"no JSON")
-    endpoint = MetricsEndpoint(whole, ADDRESS, ForkRunner(whole), lambda: 10.0)
+def test_internal_error_returns_500_and_is_logged(full_node, lines):
+    full_node.tables.storage_status.write(b"no JSON")
+    endpoint = MetricsEndpoint(full_node, ADDRESS, ForkRunner(full_node), lambda: 10.0)
     assert [asyncio.run(endpoint.handle_request(b"/metrics")).status for _ in range(2)] == [
         500,
         500,
@@ -845,16 +869,16 @@ def test_internal_error_returns_500_and_is_logged(whole, lines):
 def test_password_guessing_throttles_only_requests_with_credentials(child):
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
     endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS_PER_SOURCE
-    credentials, found = b"Authorization: Basic eDp5\r\n", []
+    credentials, results = b"Authorization: Basic eDp5\r\n", []
     for source, header in (
         ("192.0.2.1", b""),
         ("192.0.2.1", credentials),
         ("192.0.2.2", credentials),
     ):
         request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
-        found.append(raw_http_response(endpoint, request, source))
-    assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
-    assert b"\r\nRetry-After: 1\r\n" in found[1]
+        results.append(raw_http_response(endpoint, request, source))
+    assert [each.split()[1] for each in results] == [b"200", b"429", b"200"]
+    assert b"\r\nRetry-After: 1\r\n" in results[1]
     endpoint._end_auth_delay(parse_source_key("192.0.2.1"))
     assert [*endpoint._auth_delays_by_source.values()] == [MAX_AUTH_DELAYS_PER_SOURCE - 1], (
         "each guess has its own one-second delay"

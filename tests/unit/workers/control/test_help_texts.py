@@ -52,10 +52,12 @@ def test_every_field_that_a_command_module_writes_is_described():
     ignored = {part.strip() for part in NOT_FIELDS.split(",")} | set(
         history.OUTPUT_NAME_BY_EVENT_FIELD
     )
-    for path, described in by_file.items():
-        assert literal_keys(path) - described - ignored == set(), path
-    shown = {history.OUTPUT_NAME_BY_EVENT_FIELD.get(name, name) for name in HistoryEvent._fields}
-    assert shown <= set(describe_fields("history"))
+    for path, documented in by_file.items():
+        assert literal_keys(path) - documented - ignored == set(), path
+    output_fields = {
+        history.OUTPUT_NAME_BY_EVENT_FIELD.get(name, name) for name in HistoryEvent._fields
+    }
+    assert output_fields <= set(describe_fields("history"))
 
 
 def test_help_for_a_command_lists_its_parameters_and_fields():
@@ -77,7 +79,7 @@ def test_terminal_output_has_local_times_and_method_names():
         "until": 86_400 * 180,
         "state": 4,
     }
-    shown = make_readable(result)
-    assert shown["Contacts"] == [{"Methods": "INVITE, BYE, others"}, {"Methods": "all"}]
-    assert shown["Dialog"] == {"callid": "a", "state": "2 (early)", "datestart": "then"}
-    assert (shown["since"], shown["until"][:7], shown["state"]) == (None, "1970-06", 4)
+    readable = make_readable(result)
+    assert readable["Contacts"] == [{"Methods": "INVITE, BYE, others"}, {"Methods": "all"}]
+    assert readable["Dialog"] == {"callid": "a", "state": "2 (early)", "datestart": "then"}
+    assert (readable["since"], readable["until"][:7], readable["state"]) == (None, "1970-06", 4)

@@ -26,8 +26,8 @@ from workers.settings.value_types import Endpoint
 LOCAL = "127.0.0.1:9100"
 
 
-def basic_auth(words: str) -> str:
-    return "Basic " + base64.b64encode(words.encode()).decode()
+def basic_auth(credentials: str) -> str:
+    return "Basic " + base64.b64encode(credentials.encode()).decode()
 
 
 def http_request(
@@ -49,7 +49,7 @@ def http_request(
 
 
 @pytest.mark.parametrize(
-    ("said", "status"),
+    ("authorization", "status"),
     [
         (None, 401),
         (basic_auth("noc:nighté"), 200),
@@ -60,13 +60,13 @@ def http_request(
     ],
 )
 @pytest.mark.parametrize("first", ["POST /mi", "GET /"])
-def test_commands_require_correct_password(child, monkeypatch, lines, first, said, status):
+def test_commands_require_correct_password(child, monkeypatch, lines, first, authorization, status):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
-    headers = {"Host": LOCAL} | ({"Authorization": said} if said else {})
-    found, body = http_request(child, first, headers, b"{}", username="noc", password="nighté")
-    assert found == status
+    headers = {"Host": LOCAL} | ({"Authorization": authorization} if authorization else {})
+    actual, body = http_request(child, first, headers, b"{}", username="noc", password="nighté")
+    assert actual == status
     assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
-    assert len(lines) == (status == 401 and said is not None)
+    assert len(lines) == (status == 401 and authorization is not None)
     assert not any("nigh" in line for line in lines), "the password is not logged"
 
 
@@ -106,19 +106,24 @@ def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, 
 
 
 @pytest.mark.parametrize(
-    ("request_", "told"),
+    ("request_", "header"),
     [
         ("GET /mi HTTP/1.1", "Allow: POST"),
         ("POST / HTTP/1.1", "Allow: GET"),
         ("GET / HTTP/1.1", 'WWW-Authenticate: Basic realm="sipherd"'),
-        (f"GET / HTTP/1.1\r\nAuthorization: {basic_auth('noc:ni:ght')}", "WWW-Authenticate: Basic "),
+        (
+            f"GET / HTTP/1.1\r\nAuthorization: {basic_auth('noc:ni:ght')}",
+            "WWW-Authenticate: Basic ",
+        ),
     ],
 )
-def test_rejection_has_header_that_says_what_is_accepted(child, lines, monkeypatch, request_, told):
+def test_rejection_has_header_that_says_what_is_accepted(
+    child, lines, monkeypatch, request_, header
+):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
     child.config = with_setting(child.config, "control", "password", "night")
     endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
-    assert f"\r\n{told}".encode() in raw_http_response(
+    assert f"\r\n{header}".encode() in raw_http_response(
         endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1"
     )
     assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
@@ -151,26 +156,28 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
 
     create_server = socket.create_server
 
-    async def turns() -> str:
+    async def next_log_line() -> str:
         for _ in range(5):
             await asyncio.sleep(0)
         return lines.pop()
 
     async def play() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as taken:
-            address = Endpoint(*taken.getsockname())
+        with socket.create_server(("127.0.0.1", 0)) as occupying_socket:
+            address = Endpoint(*occupying_socket.getsockname())
             endpoint = HttpCommandEndpoint(
                 child, address, None, CommandRegistry(child), ForkRunner(child)
             )  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
             assert (
                 f'management interface cannot listen address={address} reason="Address already'
-                in await turns()
+                in await next_log_line()
             )
             monkeypatch.setattr(socket, "create_server", lambda *_, **__: bytes(1 << 62))
-            assert "reason=MemoryError()" in await turns(), "a different reason is logged again"
+            assert "reason=MemoryError()" in await next_log_line(), (
+                "a different reason is logged again"
+            )
             monkeypatch.setattr(socket, "create_server", create_server)
-        assert f"management interface listening address={address}" in await turns()
+        assert f"management interface listening address={address}" in await next_log_line()
         monkeypatch.setattr(http_endpoint, "BIND_RETRY_DELAY_S", 600.0)
         await asyncio.sleep(0)
         loop, listener = asyncio.get_running_loop(), endpoint.connections._listener
@@ -195,24 +202,26 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
             HttpCommandEndpoint(child, ADDRESS, run, None, None),
             asyncio.get_running_loop(),
         )
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
-            theirs.setblocking(False)
-            talking = asyncio.create_task(endpoint.handle_connection(BufferedSocketStream(ours)))
-            theirs.sendall(
+        server_end, client_end = socket.socketpair()
+        with server_end, client_end:
+            client_end.setblocking(False)
+            talking = asyncio.create_task(
+                endpoint.handle_connection(BufferedSocketStream(server_end))
+            )
+            client_end.sendall(
                 b"POST /mi HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
             )
-            going_on = await asyncio.wait_for(loop.sock_recv(theirs, 999), 20)
+            going_on = await asyncio.wait_for(loop.sock_recv(client_end, 999), 20)
             assert going_on.startswith(b"HTTP/1.1 100 ")
             for piece in (b"{", b"}"):
-                theirs.sendall(piece)
-                while is_readable(ours):
+                client_end.sendall(piece)
+                while is_readable(server_end):
                     await asyncio.sleep(0)
             await talking
-            return theirs.recv(999)
+            return client_end.recv(999)
 
-    answer = asyncio.run(talk())
-    assert re.fullmatch(rb"(?s)HTTP/1.1 200 OK\r\nContent-Type: application/json.*ran {}", answer)
+    response = asyncio.run(talk())
+    assert re.fullmatch(rb"(?s)HTTP/1.1 200 OK\r\nContent-Type: application/json.*ran {}", response)
 
 
 def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatch):
@@ -237,7 +246,10 @@ def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatc
     )
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
     monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
-    assert http_request(child, "GET /", {}) == (500, b"The status page is unavailable: timed out.\n")
+    assert http_request(child, "GET /", {}) == (
+        500,
+        b"The status page is unavailable: timed out.\n",
+    )
 
 
 def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):
@@ -250,9 +262,9 @@ def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch)
 
     async def play(listener: socket.socket, clients: list[socket.socket]) -> None:
         connections.listen(listener)
-        for client, words in zip(clients, (b"", guess, guess, guess), strict=True):
+        for client, request in zip(clients, (b"", guess, guess, guess), strict=True):
             client.connect(listener.getsockname())
-            client.sendall(words)
+            client.sendall(request)
             for _ in range(9):
                 await asyncio.sleep(0)
         assert not is_readable(clients[0]), "an innocent client keeps its connection"
@@ -301,11 +313,11 @@ def test_oversized_header_is_rejected_immediately(child):
 
 def test_client_that_disconnects_before_request_gets_no_response(child):
     async def talk() -> None:
-        ours, theirs = socket.socketpair()
-        theirs.close()
-        with ours, pytest.raises(ConnectionResetError):
+        server_end, client_end = socket.socketpair()
+        client_end.close()
+        with server_end, pytest.raises(ConnectionResetError):
             await HttpCommandEndpoint(child, ADDRESS, None, None, None).handle_connection(
-                BufferedSocketStream(ours)
+                BufferedSocketStream(server_end)
             )
 
     asyncio.run(talk())

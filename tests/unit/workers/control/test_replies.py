@@ -224,10 +224,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def config(config: Config, clock: None, title: str) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     settings = tomllib.loads(SETTINGS) if "nothing" not in title else {}
     settings |= tomllib.loads(FROM_ROWS) if "rows" in title else {}
-    return Config.model_validate(kept | settings)
+    return Config.model_validate(sections | settings)
 
 
 # -- state that commands cannot create -------------------------------------------------------------
@@ -240,7 +240,7 @@ def make_calls(child: ChildProcessContext) -> None:
         b"emil": DialogState.DELETED,
         b"fritz": DialogState.DELETED,
     }
-    places = {b"carl": b"701@example.com", b"ben": b"702@example.com", b"dora": b""}
+    slot_by_user = {b"carl": b"701@example.com", b"ben": b"702@example.com", b"dora": b""}
     for number, name in enumerate((b"anna", b"ben", b"carl", *states), 1):
         state = states.get(name, DialogState.CONFIRMED)
         record = DialogRecord(dialog_key(b"call-" + name, b"tag-" + name), 7, 16, number, state)
@@ -258,9 +258,9 @@ def make_calls(child: ChildProcessContext) -> None:
             callee.sdp, record.variables = b"v=1", {OPENSIPS_DATA_VARIABLE: b"of OpenSIPS"}
         if name == b"dora":
             record.caller_account = b"4930777@example.com"
-        if name in places:
+        if name in slot_by_user:
             record.transferred_by = b"bob@example.com"
-            record.parking_state = ParkingState(b"bob", places[name], 60, NOW + 30).encode()
+            record.parking_state = ParkingState(b"bob", slot_by_user[name], 60, NOW + 30).encode()
         assert child.tables.dialogs.commit(
             record.key, 0, encode(record), 2**31, dialog_gauge_increment(state)
         )
@@ -322,8 +322,12 @@ def make_users(child: ChildProcessContext) -> None:
     lost.expires, asleep.expires = NOW, NOW + 60
     lost.is_unresponsive = asleep.is_unresponsive = True
     asleep.extensions = {PUSH_TOKEN_FIELD: b"apns x y"}
-    gone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
-    phones = ((b"carol", [lost, gone, phone]), (b"dave", [lost, asleep]), (b"erna", [gone]))
+    tombstone = make_binding_tombstone(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
+    phones = (
+        (b"carol", [lost, tombstone, phone]),
+        (b"dave", [lost, asleep]),
+        (b"erna", [tombstone]),
+    )
     for name, contacts in phones:
         commit_bindings(child.tables.location, name + b"@example.com", 0, contacts)
     tables = child.tables.access_tables
@@ -355,8 +359,8 @@ def make_users(child: ChildProcessContext) -> None:
             [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]],
         ),
     ):
-        page, place = tables.locate_shared_table_copy(number)
-        page.publish_rows(place, rows)
+        page, index = tables.locate_shared_table_copy(number)
+        page.publish_rows(index, rows)
     child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
     subscriptions = create_subscription_store(child, HybridClock())
     for name, left, subscriptions.node in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
@@ -371,11 +375,11 @@ def make_users(child: ChildProcessContext) -> None:
 
 def make_connections(child: ChildProcessContext) -> None:
     """Create flows: two over TCP, one over TLS with a registration, and a closed one."""
-    flows = [FlowTable.create(place, 5) for place in (0, 1)]
-    for place, transport in enumerate((TCP, TLS)):
-        flows[place].reset()
-        phone = parse_address(b"192.0.2.%d" % (7 + place), 5060).sockaddr
-        flow = flows[place].add_connection(0, 1, transport, place == 0, NOW - 9, phone)
+    flows = [FlowTable.create(index, 5) for index in (0, 1)]
+    for index, transport in enumerate((TCP, TLS)):
+        flows[index].reset()
+        phone = parse_address(b"192.0.2.%d" % (7 + index), 5060).sockaddr
+        flow = flows[index].add_connection(0, 1, transport, index == 0, NOW - 9, phone)
     flows[0].add_connection(1, 1, TCP, False, NOW - 3, phone)
     flows[1].mark_registered(flow)
     lost = Binding(b"sip:gina@192.0.2.8")
@@ -398,13 +402,13 @@ def make_history(child: ChildProcessContext) -> None:
         code=403, rejected_by=b"gateway north", gateways=b"north", phrase=b"<No>"
     )
     for number in range(3):
-        who = b"%d@a.example" % (4_930 + number // 2)
+        user = b"%d@a.example" % (4_930 + number // 2)
         timekeeper.record_event(
-            refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, user=who)
+            refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, user=user)
         )
-    for number, who in enumerate((b"gone@a.example", b"x@a.example", b"carol@example.com")):
+    for number, user in enumerate((b"gone@a.example", b"x@a.example", b"carol@example.com")):
         event = HistoryEvent(
-            EventKind.EXPIRED, NOW * 1_000 - 9 + number, who, source=b"203.0.113.9:5060"
+            EventKind.EXPIRED, NOW * 1_000 - 9 + number, user, source=b"203.0.113.9:5060"
         )
         timekeeper.record_event(event._replace(phrase=b"Snom"))
         if number:
@@ -413,17 +417,17 @@ def make_history(child: ChildProcessContext) -> None:
             )
             timekeeper.record_event(wrong._replace(at_ms=NOW * 1_000))
     memory, invite = TracedMessageRecorder(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
-    caller, here, callee = (
+    caller, proxy, callee = (
         parse_address(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
     )
     busy = invite.replace(b"INVITE sip:b@x SIP/2.0", b"SIP/2.0 486 Busy")
-    way = caller, here, callee, here, caller
-    for number, (source, to) in enumerate(pairwise(way)):
-        said = busy if number > 1 else invite
-        memory.store_message(source, to, call.at_ms * 1_000 + number * 1_500, said)
-    memory.store_message(caller, here, NOW * 1_000_000, invite.replace(b"c@x", b"d@x"))
+    hops = caller, proxy, callee, proxy, caller
+    for number, (source, to) in enumerate(pairwise(hops)):
+        data = busy if number > 1 else invite
+        memory.store_message(source, to, call.at_ms * 1_000 + number * 1_500, data)
+    memory.store_message(caller, proxy, NOW * 1_000_000, invite.replace(b"c@x", b"d@x"))
     trying = busy.replace(b"486 Busy", b"100 Trying").replace(b"c@x", b"d@x")
-    memory.store_message(here, caller, NOW * 1_000_000 + 999, trying)
+    memory.store_message(proxy, caller, NOW * 1_000_000 + 999, trying)
 
 
 class Clusterer:
@@ -434,22 +438,22 @@ class Clusterer:
         self.commands: list[str] = []
         self.publish_results({})
 
-    def publish_results(self, answers: dict[str, str]) -> None:
-        known = tomllib.loads(CLUSTERS) | {"at": NOW * 1_000, "answers": answers}
-        self.page.write(orjson.dumps(known))
+    def publish_results(self, results: dict[str, str]) -> None:
+        status = tomllib.loads(CLUSTERS) | {"at": NOW * 1_000, "answers": results}
+        self.page.write(orjson.dumps(status))
 
     def put(self, message: bytes) -> bool:
         if message[0] == InternalMessage.INVALIDATE_CREDENTIALS:
             self.commands.append(f"AUTH_DROP {orjson.loads(message[1:])[:3]}")  # without the time
             return True
-        order = orjson.loads(message[1:])
+        command = orjson.loads(message[1:])
         self.commands.append(
-            f"{InternalMessage(message[0]).name} {order['name']} {order['arguments']}"
+            f"{InternalMessage(message[0]).name} {command['name']} {command['arguments']}"
         )
-        refusal = "Node not found" if 9 in order["arguments"].values() else ""
-        if order["arguments"] == {"cluster": 1, "node": 7}:
-            refusal = "This node cannot remove itself"
-        self.publish_results({str(order["number"]): refusal})
+        error = "Node not found" if 9 in command["arguments"].values() else ""
+        if command["arguments"] == {"cluster": 1, "node": 7}:
+            error = "This node cannot remove itself"
+        self.publish_results({str(command["number"]): error})
         return True
 
 
@@ -486,8 +490,8 @@ class OtherProcesses:
             if self.flushes > 1
             else ()
         ):
-            page, place = self.access.locate_shared_table_copy(number)
-            page.publish_rows(place, page.read_rows(place)[1])
+            page, index = self.access.locate_shared_table_copy(number)
+            page.publish_rows(index, page.read_rows(index)[1])
         if self.flushes > 1:
             self.tracer.run_iteration(0.0, NOW * 1_000)
 
@@ -500,17 +504,17 @@ def fill(child: ChildProcessContext) -> None:
     """Populate the node with every kind of state."""
     tables = child.tables
     tables.process_table.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
-    for place, order in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
+    for index, command in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
         tables.process_table.claim_row(
-            FIRST_WORKER_PROCESS_TABLE_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
+            FIRST_WORKER_PROCESS_TABLE_ROW + index, 50 + index, f"udp worker {index + 1}", 1_001
         )
-        tables.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + place, 10**9)
-        tables.process_table.counters(FIRST_WORKER_PROCESS_TABLE_ROW + place).add(
-            counters.RCV_REQUESTS, 5 + place
+        tables.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, 10**9)
+        tables.process_table.counters(FIRST_WORKER_PROCESS_TABLE_ROW + index).add(
+            counters.RCV_REQUESTS, 5 + index
         )
-        tables.worker_table.init_slot(place, 4, order)
-        phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[place]
-        tables.worker_table.report_phase(place, phase, 2 + place)
+        tables.worker_table.init_slot(index, 4, command)
+        phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[index]
+        tables.worker_table.report_phase(index, phase, 2 + index)
     for make in (make_calls, make_gateways, make_users, make_connections, make_history):
         make(child)
     child.change_reader_eventfds = [-1] * MAX_RING_READERS
@@ -581,17 +585,17 @@ PAGE: tuple[tuple[str, Any], ...] = (
 )
 
 
-def page(child: ChildProcessContext, commands: CommandRegistry, asked: str) -> str:
+def page(child: ChildProcessContext, commands: CommandRegistry, query: str) -> str:
     """Return the status page as text, with links in [brackets] and their target if it differs."""
-    given = dict(parse_qsl(asked, keep_blank_values=True))
+    params = dict(parse_qsl(query, keep_blank_values=True))
     text = (
         StatusPage(child, commands, current_health(get_health_sources(child.tables)))
-        .render(given)
+        .render(params)
         .decode()
     )
-    text = text.partition("</form>" if given else "<nav>")[2]
-    for found, instead in PAGE:
-        text = re.sub(found, instead, text)
+    text = text.partition("</form>" if params else "<nav>")[2]
+    for pattern, replacement in PAGE:
+        text = re.sub(pattern, replacement, text)
     lines = (" ".join(line.split()) for line in unescape(text).splitlines())
     return " / ".join(line for line in lines if line.strip(" |"))
 
@@ -604,9 +608,9 @@ def changes_and_messages(child: ChildProcessContext, since: int) -> Iterator[str
         yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
     for slot in tables.worker_table.active_slots():
         for *_, data in tables.inbox(slot).pop_batch(99):
-            words = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())
-            words = words.replace("\0", " ")
-            yield f"worker {slot + 1}: {InternalMessage(data[0]).name} {words}"
+            text = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())
+            text = text.replace("\0", " ")
+            yield f"worker {slot + 1}: {InternalMessage(data[0]).name} {text}"
     for *_, data in tables.storage_queries.pop_batch(99):
         query = decode_storage_query(data)
         yield f"storage: {QueryKind(query.kind).name} {b' '.join(query.fields).decode()}"
@@ -624,11 +628,11 @@ def changes_and_messages(child: ChildProcessContext, since: int) -> Iterator[str
 
 def run_command(child: ChildProcessContext, commands: CommandRegistry, line: str) -> Any:
     """Run the command in `line` and return its result, or the field named after a |."""
-    words, _, expected = line.partition(" | ")
-    name, *params = shlex.split(words)
+    command_text, _, expected = line.partition(" | ")
+    name, *params = shlex.split(command_text)
     if name == "GET":
-        path, _, asked = params[0].partition("?")
-        return metrics_text(child, asked) if path == "/metrics" else page(child, commands, asked)
+        path, _, query = params[0].partition("?")
+        return metrics_text(child, query) if path == "/metrics" else page(child, commands, query)
     if name == "LATER":  # run the command that many seconds later
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
@@ -648,12 +652,15 @@ def play_section(child: ChildProcessContext, lines: str) -> Iterator[str]:
     commands = CommandRegistry(child)
     for line in lines.splitlines():
         if line.startswith("$ "):
-            asked, since = line.partition(INLINE_RESULT_MARKER)[0], child.tables.changes.head_position
-            reply = run_command(child, commands, asked[2:])
-            told = "; ".join(dict.fromkeys(changes_and_messages(child, since)))
-            rows = [*format_result(f"{reply} -> {told}" if told else reply)]
-            is_short = len(rows) == 1 and len(asked + INLINE_RESULT_MARKER + rows[0]) <= WIDTH
-            yield from [asked + INLINE_RESULT_MARKER + rows[0]] if is_short else [asked, *rows]
+            command, since = (
+                line.partition(INLINE_RESULT_MARKER)[0],
+                child.tables.changes.head_position,
+            )
+            reply = run_command(child, commands, command[2:])
+            effects = "; ".join(dict.fromkeys(changes_and_messages(child, since)))
+            rows = [*format_result(f"{reply} -> {effects}" if effects else reply)]
+            is_short = len(rows) == 1 and len(command + INLINE_RESULT_MARKER + rows[0]) <= WIDTH
+            yield from [command + INLINE_RESULT_MARKER + rows[0]] if is_short else [command, *rows]
         elif line.startswith("#") or not line:
             yield line
 
@@ -685,7 +692,7 @@ def test_command_results_match_transcript(
         if "do not respond" in title:
             hang_other_processes(child, monkeypatch)
         [*changes_and_messages(child, child.tables.changes.head_position)]
-    found = "\n".join(play_section(child, text)).strip("\n")
+    actual = "\n".join(play_section(child, text)).strip("\n")
     if others is not None:
         others.close()
-    assert found == recorded(request, REPLIES, title, text, found)
+    assert actual == recorded(request, REPLIES, title, text, actual)

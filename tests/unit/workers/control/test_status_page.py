@@ -55,8 +55,8 @@ GATEWAYS = {
 
 @pytest.fixture
 def child(child):
-    given = {"gateways": GATEWAYS, "control": {"changes": True}}
-    config = Config.model_validate({**child.config.model_dump(exclude_unset=True), **given})
+    settings = {"gateways": GATEWAYS, "control": {"changes": True}}
+    config = Config.model_validate({**child.config.model_dump(exclude_unset=True), **settings})
     child.config = config
     return child
 
@@ -78,12 +78,12 @@ def page(child, **fields: str) -> str:
     )
 
 
-def page_with_results(child, about: str = "", **results: object) -> str:
+def page_with_results(child, query: str = "", **results: object) -> str:
     """Render the status page with commands stubbed to return `results`."""
     commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
     return (
         StatusPage(child, commands, HealthCheckResult(HealthStatus.SERVING, ""))
-        .render({"q": about})
+        .render({"q": query})
         .decode()
     )
 
@@ -94,7 +94,7 @@ def visible_text(text: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("written", "name", "meant"),
+    ("written", "name", "matches"),
     [
         ("030 555100", "4930555100@x", True),
         ("+49 30 555100", "4930555100@x", True),
@@ -115,10 +115,10 @@ def visible_text(text: str) -> str:
         ("555100", "alice555100@x", False),
     ],
 )
-def test_number_matches_in_common_notations(written, name, meant):
+def test_number_matches_in_common_notations(written, name, matches):
     digits = normalize_phone_number(written)
     assert digits
-    assert matches_phone_number(name.encode(), digits) == meant
+    assert matches_phone_number(name.encode(), digits) == matches
 
 
 @pytest.mark.parametrize(
@@ -133,9 +133,9 @@ def test_phone_is_found_by_any_notation_of_its_number(child, timekeeper):
         CALL._replace(code=486, rejected_by=rejection_sources.REJECTED_BY_PHONE)
     )
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
-        found = visible_text(page(child, q=written))
-        assert "4930555100" in found
-        assert f"called {BOB.decode()}" in found
+        text = visible_text(page(child, q=written))
+        assert "4930555100" in text
+        assert f"called {BOB.decode()}" in text
         assert CommandRegistry(child).call("history", [written])["events"]
     timekeeper.record_event(
         CALL._replace(user=b"4940555100@example.com", call_id=b"c2@x", code=486)
@@ -164,8 +164,8 @@ def test_untrusted_text_is_escaped(field, child, timekeeper):
     phone = Binding(b"sip:" + evil)
     phone.user_agent = evil
     commit_bindings(child.tables.location, evil, 0, [phone])
-    for about in ("", ALICE.decode(), evil.decode(), "c1@x", "north"):
-        assert not re.search("<i>|\u202e", page(child, q=about))
+    for query in ("", ALICE.decode(), evil.decode(), "c1@x", "north"):
+        assert not re.search("<i>|\u202e", page(child, q=query))
     assert not re.search("<i>|\u202e", page(child, phones="") + page(child, phones=evil.decode()))
     assert "<i>" not in page(child, gateway=evil.decode())
 
@@ -195,12 +195,12 @@ def test_links_are_escaped_and_made_only_for_searchable_names():
 
 def test_ladder_diagram_escapes_messages_including_self_addressed():
     request = TracedMessage(0, b"<a>", b"<a>", b"c", b"<I> sip:4@x SIP/2.0\r\nTo: <b>\r\n")
-    drawn = render_ladder_diagram([request])
-    assert "colspan=2>&lt;a&gt;</thead>" in drawn
+    svg = render_ladder_diagram([request])
+    assert "colspan=2>&lt;a&gt;</thead>" in svg
     assert (
         "<td class='way' colspan=1><details><summary>&lt;I&gt; →</summary>"
         "<pre>&lt;I&gt; sip:4@x SIP/2.0\nTo: &lt;b&gt;</pre>"
-    ) in drawn
+    ) in svg
 
 
 def test_headline_lists_every_problem(child, timekeeper):
@@ -213,27 +213,29 @@ def test_headline_lists_every_problem(child, timekeeper):
     )
     for number in range(3):
         timekeeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
-    found = StatusPage(
+    text = StatusPage(
         child, CommandRegistry(child), HealthCheckResult(HealthStatus.NOT_SYNCED, "apart")
     ).render({})
     assert (
         r"Apart. Gateway north rejected the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
-    ) in visible_text(found.decode())
-    assert (b" autofocus>" in found, "autofocus" in page(child, q="x")) == (True, False)
+    ) in visible_text(text.decode())
+    assert (b" autofocus>" in text, "autofocus" in page(child, q="x")) == (True, False)
 
 
 def test_repeated_event_is_ordered_by_last_occurrence(child, timekeeper):
-    began = int(time.time()) - DAY_S - 60
-    often = CALL._replace(at_ms=began * 1_000, occurrences=3, repeat_span_s=DAY_S - 120, **NORTH)
+    started_at = int(time.time()) - DAY_S - 60
+    often = CALL._replace(
+        at_ms=started_at * 1_000, occurrences=3, repeat_span_s=DAY_S - 120, **NORTH
+    )
     timekeeper.record_event(often)
     timekeeper.record_event(
-        often._replace(at_ms=(began + 600) * 1_000, repeat_span_s=0, code=404, call_id=b"2")
+        often._replace(at_ms=(started_at + 600) * 1_000, repeat_span_s=0, code=404, call_id=b"2")
     )
-    for asked in ("", "north"):
-        found = visible_text(page(child, q=asked))
-        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", found) == ["403", "404"]
-        assert f"{format_clock_time(began + DAY_S - 120)} {ALICE.decode()} called" in found
-        assert "Gateway north rejected the last 3 calls" in found
+    for query in ("", "north"):
+        text = visible_text(page(child, q=query))
+        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", text) == ["403", "404"]
+        assert f"{format_clock_time(started_at + DAY_S - 120)} {ALICE.decode()} called" in text
+        assert "Gateway north rejected the last 3 calls" in text
 
 
 def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, timekeeper):
@@ -245,8 +247,8 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, timek
                 at_ms=CALL.at_ms + number, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + name
             )
         )
-    found = visible_text(page(child, q="south"))
-    assert re.findall(r"rejected by gateway south ?: \d+|up again", found) == [
+    text = visible_text(page(child, q="south"))
+    assert re.findall(r"rejected by gateway south ?: \d+|up again", text) == [
         *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
         "up again",
     ]
@@ -260,28 +262,28 @@ def test_user_agent_is_escaped(child):
 
 def test_phone_is_shown_with_full_aor_and_bare_address(child):
     CommandRegistry(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
-    found = visible_text(page(child, q="alice"))
-    assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", found)
+    text = visible_text(page(child, q="alice"))
+    assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", text)
     assert "<h2>Gateways" in page(child, q=" "), "a blank query shows the overview"
     assert "value='ali'" in page(child, phones=" ali ")
 
 
 def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, timekeeper):
     timekeeper.record_event(CALL._replace(code=486))
-    asked = {}
-    commands = SimpleNamespace(call=lambda name, params: asked.update({name: params}) or {})
+    queries = {}
+    commands = SimpleNamespace(call=lambda name, params: queries.update({name: params}) or {})
     StatusPage(child, commands, HealthCheckResult(HealthStatus.SERVING, "")).render(
         {"q": "030 555100"}
     )
-    assert asked["dlg_find"] == asked["ul_show_contact"][1:] != ["030 555100"]
+    assert queries["dlg_find"] == queries["ul_show_contact"][1:] != ["030 555100"]
 
 
 def test_international_number_finds_history_of_national_form(child, timekeeper):
     timekeeper.record_event(
         CALL._replace(user=b"030555100@example.com", callee_aor=b"040555100@x", code=486)
     )
-    (found,) = CommandRegistry(child).call("history", ["+49 30 555100"])["events"]
-    assert found["event"] == "called 040555100@x: ended with 486"
+    (entry,) = CommandRegistry(child).call("history", ["+49 30 555100"])["events"]
+    assert entry["event"] == "called 040555100@x: ended with 486"
 
 
 def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monkeypatch):
@@ -298,14 +300,14 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monk
     for number, event in enumerate(events):
         timekeeper.record_event(event._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number))
 
-    def told() -> list[str]:
+    def failure_rows() -> list[str]:
         return [
             visible_text(f"<body>{row}")
             for row in re.findall("<tr class=bad>.*?<td>.*?<td>(.*?)(?=<tr|</table)", page(child))
         ]
 
     alice, bob, source = ALICE.decode(), BOB.decode(), CALL.source.decode()
-    assert told() == [
+    assert failure_rows() == [
         f'{bob} called {alice} : rejected locally: 403 "No" (1 more similar)',
         f'{bob} : registration rejected locally: 403 "No", from {source}',
         f'{alice} : registration rejected locally: 403 "No", from {source}',
@@ -313,11 +315,11 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monk
         f'{alice} called {bob} : the callee responded 403 "No"',
         f'{alice} called {bob} : rejected locally: 404 "No"',
     ]
-    for number, who in enumerate((ALICE, BOB)):  # these have no rejection source
-        timekeeper.record_event(CALL._replace(user=who, code=500, call_id=b"x%d" % number))
-    assert len(told()) == 8
+    for number, user in enumerate((ALICE, BOB)):  # these have no rejection source
+        timekeeper.record_event(CALL._replace(user=user, code=500, call_id=b"x%d" % number))
+    assert len(failure_rows()) == 8
     monkeypatch.setattr("workers.control.status_page.MAX_FAILURES_SHOWN", 2)
-    assert len(told()) == 2
+    assert len(failure_rows()) == 2
 
 
 def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, timekeeper):
@@ -326,10 +328,8 @@ def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, ti
         at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
         call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
         timekeeper.record_event(call._replace(code=code, gateways=b"south north"))
-    found = visible_text(page(child))
-    assert (
-        "Gateway north rejected the last 3 calls: 503. Gateway south rejected the last 3" in found
-    )
+    text = visible_text(page(child))
+    assert "Gateway north rejected the last 3 calls: 503. Gateway south rejected the last 3" in text
 
 
 def test_rejected_register_does_not_hide_when_phone_expired(child, timekeeper):
@@ -354,8 +354,10 @@ def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)
         timekeeper.record_event(call._replace(code=500 + number))
-    for about in ("north", ALICE.decode()):
-        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", visible_text(page(child, q=about))) == [
+    for query in ("north", ALICE.decode()):
+        assert re.findall(
+            r"rejected by gateway \w+ ?: (\d+)", visible_text(page(child, q=query))
+        ) == [
             "502",
             "501",
         ]
@@ -376,8 +378,8 @@ def test_read_only_page_has_no_buttons(child):
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
     calls = page_with_results(child, "c", dlg_find={"Dialogs": [call]})
     assert "ringing" in calls
-    shown = page(child) + page(child, gateway="north") + calls
-    assert not re.search("<form method|Disable|Enable|End", shown)
+    html = page(child) + page(child, gateway="north") + calls
+    assert not re.search("<form method|Disable|Enable|End", html)
 
 
 def test_page_lists_failures_of_last_24_hours(child, timekeeper):
@@ -387,8 +389,8 @@ def test_page_lists_failures_of_last_24_hours(child, timekeeper):
             CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
         )
     assert timekeeper.daily_metrics.failures_since_update == 2
-    found = visible_text(page(child))
-    assert ("23 hours ago" in found, "25 hours ago" in found) == (True, False)
+    text = visible_text(page(child))
+    assert ("23 hours ago" in text, "25 hours ago" in text) == (True, False)
 
 
 def test_gateway_is_not_blamed_for_rejections_by_others(child, timekeeper, monkeypatch):
@@ -424,23 +426,25 @@ def test_rejections_between_successful_calls_count_for_an_hour(
 
 def test_page_shows_top_profile_values_and_status_of_older_version(child, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.MAX_PROFILE_VALUES_SHOWN", 1)
-    found = page_with_results(
+    text = page_with_results(
         child,
         list_all_profiles={"Profiles": [{"name": "<p>"}]},
         profile_get_values=[{"value": "a", "count": 1}, {"value": "bb", "count": 2}],
         cluster_status={"Clusters": [{}, {"nodes": {"<n>": "late"}}]},
         db_status={"databases": [{"state": "unknown"}]},
     )
-    assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in visible_text(found)
-    assert render_colored_state("unknown", False) in found
+    assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in visible_text(text)
+    assert render_colored_state("unknown", False) in text
 
 
 def test_gateway_is_flagged_when_its_calls_fail_over(child, timekeeper):
     for number in range(3):
         assert "No problems detected." in page(child)
-        by = b"north south" if number else b"north"
+        gateways = b"north south" if number else b"north"
         timekeeper.record_event(
-            CALL._replace(at_ms=CALL.at_ms + number, code=200, call_id=b"%d" % number, gateways=by)
+            CALL._replace(
+                at_ms=CALL.at_ms + number, code=200, call_id=b"%d" % number, gateways=gateways
+            )
         )
     timekeeper.record_event(
         CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south")
@@ -495,8 +499,8 @@ def test_day_view_has_three_graphs(child, timekeeper):
     assert DailyMetricsSampler(child)._samples == load_metric_samples(path), (
         "the samples survive a restart"
     )
-    found = page(child)
-    assert found.count("<svg") == 3
+    html = page(child)
+    assert html.count("<svg") == 3
     half = DAY_S // 2
     points = [
         (0, 0),
@@ -507,12 +511,12 @@ def test_day_view_has_three_graphs(child, timekeeper):
     assert render_svg_path(points, 10) == (
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
     )
-    assert "Failures 432 in 24 hours" in visible_text(found)
+    assert "Failures 432 in 24 hours" in visible_text(html)
     samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
-    drawn = render_charts([*samples, [now + 1, 9, 9, 9]], now)
-    told = "Calls 5 now, peak 1,200 Phones 8 now, peak 8 Failures 4,003 in 24 hours"
-    assert visible_text(f"<body>{drawn}") == told
-    assert render_svg_path([(0, 2), (DAY_S, 8)], 8) in drawn
+    charts = render_charts([*samples, [now + 1, 9, 9, 9]], now)
+    expected = "Calls 5 now, peak 1,200 Phones 8 now, peak 8 Failures 4,003 in 24 hours"
+    assert visible_text(f"<body>{charts}") == expected
+    assert render_svg_path([(0, 2), (DAY_S, 8)], 8) in charts
     path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
     assert load_metric_samples(path) == [[1, 2, 3, 4]], (
         "samples written by an older and a newer version"
@@ -525,8 +529,8 @@ def test_day_view_has_three_graphs(child, timekeeper):
 
 def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(child, timekeeper):
     for number in range(5):
-        who = b"%d@example.com" % number
-        timekeeper.record_event(HistoryEvent(EventKind.REFUSED, NOW * 1_000, who, **NORTH))
+        user = b"%d@example.com" % number
+        timekeeper.record_event(HistoryEvent(EventKind.REFUSED, NOW * 1_000, user, **NORTH))
     assert "No problems detected." in page(child)
 
 

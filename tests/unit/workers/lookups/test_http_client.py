@@ -200,8 +200,8 @@ def test_only_repeatable_request_is_sent_again_and_only_once():
 
 
 def test_closing_ends_only_a_body_without_length():
-    found = run_requests([[OK + b"\r\nhello"], [HELLO[:-1]]], 2, url="http://localhost")
-    assert found == [b"hello", ConnectionError]
+    results = run_requests([[OK + b"\r\nhello"], [HELLO[:-1]]], 2, url="http://localhost")
+    assert results == [b"hello", ConnectionError]
 
 
 def test_server_certificate_is_verified(tmp_path, monkeypatch):
@@ -240,10 +240,10 @@ def test_each_request_times_out_at_its_own_deadline():
             client.request(
                 url, None, "", seconds, lambda *_, s=seconds: expired.put_nowait(s), False
             )
-        found = [await expired.get(), await expired.get()]
+        results = [await expired.get(), await expired.get()]
         await client.close()
         assert expired.empty()
-        return sorted(found)
+        return sorted(results)
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         assert asyncio.run(run(f"http://127.0.0.1:{silent.getsockname()[1]}/")) == [0.001, 0.04]

@@ -55,26 +55,26 @@ def play(child: Any) -> Play:
         if request.path == "/away":
             raise web.HTTPFound("/5")
         if request.path == "/plain":
-            said = (request.headers["User-Agent"], request.headers["Accept-Encoding"])
-            status = 200 if said == ("sipherd", "identity") else 400
+            headers = (request.headers["User-Agent"], request.headers["Accept-Encoding"])
+            status = 200 if headers == ("sipherd", "identity") else 400
             packed = gzip.compress(bytes(999))
             return web.Response(status=status, body=packed, headers={"Content-Encoding": "gzip"})
         if request.path == "/pieces":
-            await (answer := web.StreamResponse()).prepare(request)
+            await (response := web.StreamResponse()).prepare(request)
             for _ in range(2):
-                await answer.write(bytes(151))
+                await response.write(bytes(151))
                 for _ in range(9):  # loop iterations in which the client reads it
                     await asyncio.sleep(0)
-            return answer
+            return response
         if request.path == "/posted":
-            is_ours = (request.method, request.content_type) == ("POST", "text/x")
-            return web.Response(status=201 if is_ours else 400)
+            is_expected_post = (request.method, request.content_type) == ("POST", "text/x")
+            return web.Response(status=201 if is_expected_post else 400)
         if request.path.startswith("/push"):
             pushes.append(request.path)
             if len(pushes) == 1:
                 request.transport.abort()
-            _, _, said = request.path.partition("-")
-            return web.Response(status=int(said[:3] or 200), text=said)
+            _, _, headers = request.path.partition("-")
+            return web.Response(status=int(headers[:3] or 200), text=headers)
         size = int(request.path[1:])
         if not size:
             await asyncio.sleep(0.3)
@@ -103,7 +103,7 @@ def play(child: Any) -> Play:
 
 def test_pushes_and_lookups_have_separate_concurrency_limits(play):
     async def ask(requester: HttpLookupService, url: str) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         for number in range(1, 5):
             requester.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
             requester.start_query(
@@ -111,22 +111,22 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
             )
         assert (requester.active_lookup_count, len(requester.push_tasks)) == (2, 3)
         await finish_queries(requester)
-        assert time.monotonic() - began > 0.039, "each has had its time"
+        assert time.monotonic() - started_at > 0.039, "each has had its time"
 
-    told = play(ask)
-    assert told[:3] == [
+    results = play(ask)
+    assert results[:3] == [
         (3, 0, TOO_MANY_LOOKUPS),
         (4, 0, TOO_MANY_LOOKUPS),
         (14, 0, TOO_MANY_LOOKUPS),
     ]
-    assert sorted(told[3:]) == [(number, 0, LOOKUP_TIMED_OUT) for number in (1, 2, 11, 12, 13)]
+    assert sorted(results[3:]) == [(number, 0, LOOKUP_TIMED_OUT) for number in (1, 2, 11, 12, 13)]
 
 
 def test_webhook_sender_failure_ends_process(child, tmp_path):
     """The supervisor then restarts it."""
     (tmp_path / "file").touch()
-    no_folder = child.config.node.model_copy(update={"runtime_dir": tmp_path / "file"})
-    settings = {"webhook": WebhookSettings(url="http://127.0.0.1:9/"), "node": no_folder}
+    missing_directory = child.config.node.model_copy(update={"runtime_dir": tmp_path / "file"})
+    settings = {"webhook": WebhookSettings(url="http://127.0.0.1:9/"), "node": missing_directory}
     child.config = child.config.model_copy(update=settings)
     mailbox = Mailbox.open(4_096)
     child.stop_fd = child.supervisor_liveness_fd = mailbox.eventfd  # never signalled
@@ -213,12 +213,12 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
             query = HttpLookupRequest(number, 1, 30_000, where, "text/x", body)
             requester.start_query(query)
             await finish_queries(requester)
-        odd = HttpLookupRequest(
+        with_password = HttpLookupRequest(
             9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x"
         )
-        requester.start_query(odd)
+        requester.start_query(with_password)
 
-    assert [said[1:] for said in play(ask)] == [*expected.values(), (0, LOOKUP_UNREACHABLE)]
+    assert [result[1:] for result in play(ask)] == [*expected.values(), (0, LOOKUP_UNREACHABLE)]
     assert sum("HTTP request failed" in line for line in lines) == 2
     assert "http:" not in "".join(lines), "a URL may hold a password"
     assert "HTTP request failed host=127.0.0.1 error=ValueError" in lines[-1]
@@ -226,21 +226,21 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
 
 def test_push_response_status_is_mapped_for_worker(play):
     """A push is resent if the service has just closed its connection."""
-    answers = {"push": 200, "push-410": 410, "push-404-UNREGISTERED": 410, "push-404": 404}
+    status_by_path = {"push": 200, "push-410": 410, "push-404-UNREGISTERED": 410, "push-404": 404}
 
     async def ask(requester: HttpLookupService, url: str) -> None:
-        for path in answers:
+        for path in status_by_path:
             push = {"push": PushSettings(url=f"{url}{path}")}
             requester.child.config = requester.child.config.model_copy(update=push)
             await requester.run_push(
                 HttpLookupRequest(1, 1, 30_000, PUSH_SERVICE_PSEUDO_URL, "", PUSH)
             )
 
-    assert [status for _, status, _ in play(ask)] == list(answers.values())
+    assert [status for _, status, _ in play(ask)] == list(status_by_path.values())
 
 
 def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
-    told = []
+    logged = []
 
     async def ask(requester: HttpLookupService, url: str) -> None:
         for provider, status, later_s in (
@@ -260,7 +260,7 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
             requester.send_result(
                 HttpLookupRequest(1, 1, 1, PUSH_SERVICE_PSEUDO_URL, "", push), status, LOOKUP_OK
             )
-            told.append(sum("push failed" in line for line in lines))
+            logged.append(sum("push failed" in line for line in lines))
         requester.send_result(
             HttpLookupRequest(1, 1, 1, PUSH_SERVICE_PSEUDO_URL, "", b'{"provider":"own"}'),
             0,
@@ -268,6 +268,6 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
         )
 
     play(ask)
-    assert told == [0, 0, 0, 1, 1, 2, 3]
+    assert logged == [0, 0, 0, 1, 1, 2, 3]
     assert 'push failed service=own code=0 reason="no answer in time"' in lines[-1]
     assert any("push failed service=apns code=300 reason=" in line for line in lines)

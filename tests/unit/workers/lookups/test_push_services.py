@@ -81,8 +81,8 @@ class FakeService:
                         writer.close()
                         await writer.wait_closed()
                         return
-                    usual = self.responses.get(head[":path"], (200, b"{}"))
-                    status, body = self.responder(head) or usual
+                    default_response = self.responses.get(head[":path"], (200, b"{}"))
+                    status, body = self.responder(head) or default_response
                     connection.send_headers(event.stream_id, [(":status", str(status))])
                     connection.send_data(event.stream_id, body, end_stream=True)
 
@@ -133,9 +133,9 @@ def test_apns_push_for_call(play, keys):
         assert head[":path"] == "/3/device/00fc13ad"
         assert (head["apns-topic"], head["apns-push-type"]) == ("org.example.phone.voip", "voip")
         assert (head["apns-priority"], head["apns-expiration"]) == ("10", "0"), "now or never"
-        told = json.loads(body)
-        assert told.pop("aps") == {"call-id": "c1", "loc-key": "IC_MSG", "loc-args": ["Alice"]}
-        assert told == PAYLOAD_FIELDS
+        payload = json.loads(body)
+        assert payload.pop("aps") == {"call-id": "c1", "loc-key": "IC_MSG", "loc-args": ["Alice"]}
+        assert payload == PAYLOAD_FIELDS
         token = head["authorization"].removeprefix("bearer ")
         assert again["authorization"] == head["authorization"]
         assert jwt.get_unverified_header(token)["kid"] == "ABC123DEFG"
@@ -178,7 +178,7 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, pl
 
 
 @pytest.mark.parametrize(
-    ("push", "status", "body", "said"),
+    ("push", "status", "body", "token_status"),
     [
         (APPLE, 400, b'{"reason":"BadDeviceToken"}', 410),
         (APPLE, 400, b'{"reason":"DeviceTokenNotForTopic"}', 410),
@@ -194,29 +194,29 @@ def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, pl
         (GOOGLE, 400, b'{"error":{"message":"Invalid value at message.android.ttl"}}', 400),
     ],
 )
-def test_service_response_is_mapped_to_token_status(play, push, status, body, said):
+def test_service_response_is_mapped_to_token_status(play, push, status, body, token_status):
     async def ask(services, fake):
         fake.responses["/t"] = (200, b'{"access_token":"abc"}')
         fake.responder = lambda head: None if head[":path"] == "/t" else (status, body)
-        assert await services.send(push) == said
+        assert await services.send(push) == token_status
 
     play(ask)
 
 
 @pytest.mark.parametrize(
-    ("push", "refusal"),
+    ("push", "rejection"),
     [(APPLE, (403, b'{"reason":"ExpiredProviderToken"}')), (GOOGLE, (401, b"{}"))],
 )
-def test_rejected_auth_token_is_renewed(play, push, refusal):
+def test_rejected_auth_token_is_renewed(play, push, rejection):
     async def ask(services, fake):
         refused: set[str] = set()
 
-        def says(head: dict[str, str]) -> tuple[int, bytes] | None:
+        def respond(head: dict[str, str]) -> tuple[int, bytes] | None:
             if head[":path"] == "/t":
                 return 200, b'{"access_token":"%d"}' % len(fake.requests)
-            return refusal if head["authorization"] in refused else None
+            return rejection if head["authorization"] in refused else None
 
-        fake.responder = says
+        fake.responder = respond
         assert await services.send(push) == 200
         refused.add(fake.requests[-1][0]["authorization"])
         pushes = asyncio.gather(*(services.send(push) for _ in range(5)))
@@ -259,30 +259,33 @@ def test_auth_token_lifetime_meets_apple_limits():
 def test_apple_team_may_be_configured(tmp_path, keys):
     (key := tmp_path / "AuthKey_ABC123DEFG.p8").write_text(pem(keys[0]))
     services = PushServiceClient(PushSettings(apple_key=key, apple_team="TEAM654321"))
-    reached = [services.supports_provider(each) for each in ("apns", "apns.dev", "fcm", "other")]
-    assert reached == [True, True, False, False]
+    supported = [services.supports_provider(each) for each in ("apns", "apns.dev", "fcm", "other")]
+    assert supported == [True, True, False, False]
     token = asyncio.run(services.apns_auth_token.get()).removeprefix("bearer ")
     assert jwt.decode(token, keys[0].public_key(), ["ES256"])["iss"] == "TEAM654321"
     asyncio.run(services.client.aclose())
 
 
 @pytest.mark.parametrize(
-    ("setting", "name", "told"),
+    ("setting", "name", "providers"),
     [("apple_key", "AuthKey_A.p8", ["apns", "apns.dev"]), ("google_account", "a.json", ["fcm"])],
 )
-def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
+def test_one_key_enables_only_its_service(child, tmp_path, setting, name, providers):
     (key := tmp_path / name).write_text('{"project_id": "example"}')
     push = PushSettings.model_validate({setting: key})
     child.config = child.config.model_copy(update={"push": push})
     # stopped by the supervisor; otherwise by the supervisor's exit
-    is_told = setting == "apple_key"
-    child.stop_fd, child.supervisor_liveness_fd = os.eventfd(is_told), os.eventfd(not is_told)
+    is_signalled = setting == "apple_key"
+    child.stop_fd, child.supervisor_liveness_fd = (
+        os.eventfd(is_signalled),
+        os.eventfd(not is_signalled),
+    )
     requester = HttpLookupService(child, Mailbox.open(4_096))
     assert asyncio.run(requester.serve()) == 0
     assert requester.push_client is not None
     assert [
         url for url in PUSH_SERVICE_URLS if requester.push_client.supports_provider(url)
-    ] == told
+    ] == providers
     assert requester.push_client.client.is_closed
     os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
 
@@ -331,13 +334,13 @@ def test_app_of_another_apple_team_is_rejected(play):
     async def ask(services, fake):
         old = {**APPLE, "param": "org.example.phone.voip"}  # pre-RFC format without a team ID
         assert (await services.send(old), fake.requests) == (403, [])
-        stranger = {**APPLE, "param": "STRANGER12.org.example.phone.voip"}
+        other_team = {**APPLE, "param": "STRANGER12.org.example.phone.voip"}
         refused = (403, b'{"reason":"InvalidProviderToken"}')
         fake.responder = lambda head: refused if "stranger" in head[":path"] else None
-        assert await services.send({**stranger, "prid": "stranger"}) == 403
+        assert await services.send({**other_team, "prid": "stranger"}) == 403
         assert await services.send(APPLE) == 200
         before = len(fake.requests)
-        assert await services.send(stranger) == 403
+        assert await services.send(other_team) == 403
         assert len(fake.requests) == before
         assert await services.send(old) == 200
 
@@ -358,8 +361,11 @@ def test_push_is_resent_when_connection_was_just_closed(play, is_reset):
 def test_malformed_device_token_does_not_affect_other_pushes(play):
     async def ask(services, fake):
         services.apple_team_id = "TEAM123456"
-        odd = {**APPLE, "param": "TEAM123456.org.example\r\nx: y.voip"}
-        sent = [services.send(each) for each in (APPLE, odd, {**APPLE, "prid": "a/../b\n?"}, APPLE)]
+        malformed = {**APPLE, "param": "TEAM123456.org.example\r\nx: y.voip"}
+        sent = [
+            services.send(each)
+            for each in (APPLE, malformed, {**APPLE, "prid": "a/../b\n?"}, APPLE)
+        ]
         assert await asyncio.gather(*sent) == [200, 410, 200, 200]
         assert "/3/device/a%2F..%2Fb%0A%3F" in {head[":path"] for head, _ in fake.requests}
 
@@ -394,9 +400,9 @@ def test_fcm_push_for_call(play, keys):
 
 def test_unreachable_service_raises_os_error(play):
     async def ask(services, fake):
-        gone = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
-        port = gone.sockets[0].getsockname()[1]
-        gone.close()
+        closed_server = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
+        port = closed_server.sockets[0].getsockname()[1]
+        closed_server.close()
         services.base_url_by_provider = dict.fromkeys(PUSH_SERVICE_URLS, f"http://127.0.0.1:{port}")
         with pytest.raises(OSError, match="ConnectError"):
             await services.send(APPLE)

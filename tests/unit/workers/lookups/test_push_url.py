@@ -52,12 +52,12 @@ def push(child, tmp_path) -> Callable[[PushServer, int], list[int]]:
         # serves other providers only
         requester.push_client = PushServiceClient(PushSettings(google_account=account))
         request = HttpLookupRequest(1, 0, 5_000, PUSH_SERVICE_PSEUDO_URL, "application/json", PUSH)
-        said = [await requester.send_push(request) for _ in range(times)]
+        statuses = [await requester.send_push(request) for _ in range(times)]
         await requester.client.close()
         await asyncio.sleep(0.01)  # for both ends to close their sockets
         server.close()
         await requester.push_client.client.aclose()
-        return said
+        return statuses
 
     return lambda pusher, times: asyncio.run(play(pusher, times))
 
@@ -67,7 +67,7 @@ def http_response(status: int, body: str = "", more: str = "") -> str:
 
 
 @pytest.mark.parametrize(
-    ("said", "heard"),
+    ("response", "status"),
     [
         (http_response(204), 204),
         (http_response(410), 410),
@@ -80,9 +80,9 @@ def http_response(status: int, body: str = "", more: str = "") -> str:
         (http_response(307, more="Location: /elsewhere\r\n"), 307),
     ],
 )
-def test_only_explicit_response_invalidates_token(push, said, heard):
-    pusher = PushServer(said)
-    assert push(pusher, 1) == [heard]
+def test_only_explicit_response_invalidates_token(push, response, status):
+    pusher = PushServer(response)
+    assert push(pusher, 1) == [status]
     assert pusher.paths == [b"/push"]
 
 

@@ -65,14 +65,14 @@ def receiver() -> Receiver:
 def send(child, receiver) -> Callable[[int], WebhookSender]:
     """Return a function that lets the sender make a given number of attempts."""
 
-    async def play(turns: int) -> WebhookSender:
+    async def play(attempts: int) -> WebhookSender:
         app = web.Application()
         app.router.add_post("/{path}", receiver.serve)
         async with TestServer(app) as server, ClientSession() as session:
             settings = WebhookSettings(url=str(server.make_url("/events")), batch=16)
             child.config = child.config.model_copy(update={"webhook": settings})
             webhook = WebhookSender(child)
-            for _ in range(turns):
+            for _ in range(attempts):
                 assert webhook.open_outbox()
                 is_waiting = webhook.outbox.pending_event_count > 0
                 assert await webhook.deliver_next_batch(session) == is_waiting, (
@@ -80,7 +80,7 @@ def send(child, receiver) -> Callable[[int], WebhookSender]:
                 )
             return webhook
 
-    return lambda turns: asyncio.run(play(turns))
+    return lambda attempts: asyncio.run(play(attempts))
 
 
 def add(outbox: EventOutbox, numbers: range, text: bytes = b'{"type":"moved"}') -> None:
@@ -97,7 +97,9 @@ def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send,
     add(outbox, range(1, 41))
     outbox.add(b"%032x" % 41, b'{"type":"poison"}')
     add(outbox, range(42, 61))
-    receiver.status_for = lambda events: status if any(e["type"] == "poison" for e in events) else 200
+    receiver.status_for = lambda events: (
+        status if any(e["type"] == "poison" for e in events) else 200
+    )
     send(MAX_ATTEMPTS)
     assert sorted(set(receiver.accepted)) == [each for each in range(1, 61) if each != 41]
     assert outbox.pending_event_count == 0
@@ -108,17 +110,19 @@ def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send,
 
 
 def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiver, send):
-    def answer(events: list[dict[str, Any]]) -> int:
+    def status_for(events: list[dict[str, Any]]) -> int:
         if receiver.accepted:  # from now on the newest event is rejected too
             add(outbox, range(99, 100), b'{"type":"expired"}')
         return 422 if any(event["type"] == "expired" for event in events) else 200
 
     add(outbox, range(1, 16), b'{"type":"expired"}')
     add(outbox, range(16, 17))
-    receiver.status_for = answer
+    receiver.status_for = status_for
     send(24)
     assert (outbox.last_delivered_sequence, {*receiver.accepted}) == (16, {16})
-    assert counter_value(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
+    assert counter_value(child, WEBHOOK_DROPPED) == 15, (
+        "the last waits for proof that others are taken"
+    )
 
 
 @pytest.mark.parametrize(("events", "halves", "others"), [(5, [5, 2], 4), (12, [12, 6, 3], 10)])
@@ -152,9 +156,9 @@ def test_transiently_rejected_event_is_resent(child, outbox, receiver, send):
 def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, receiver, send, status):
     add(outbox, range(1, 41))
     receiver.status_for = lambda _: status
-    began = time.monotonic()
+    started_at = time.monotonic()
     webhook = send(MAX_ATTEMPTS)
-    assert (webhook.backoff_s, webhook.retry_at >= began + 60) == (60, True)
+    assert (webhook.backoff_s, webhook.retry_at >= started_at + 60) == (60, True)
     assert {path for path, _, _ in receiver.requests} == {"/events"}  # redirects are not followed
     # the same events are probed each time
     assert len({name for _, name, count in receiver.requests if count == 1}) < 12
@@ -168,7 +172,7 @@ def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, rece
 def test_backoff_is_reset_when_server_recovers(child, outbox, receiver, send, lines):
     add(outbox, range(1, 41))
     receiver.status_for = lambda _: 503 if len(receiver.requests) < 10 else 200
-    assert [send(turns).backoff_s for turns in (1, 2, 3, 4)] == [1, 2, 4, 0]
+    assert [send(attempts).backoff_s for attempts in (1, 2, 3, 4)] == [1, 2, 4, 0]
     assert counter_value(child, WEBHOOK_FAILURES) == 9
     assert counter_value(child, WEBHOOK_WAITING) == 40, "at the last look"
     assert "webhook recovered waiting=24" in lines[-1]
@@ -206,14 +210,14 @@ def test_unreachable_or_unresponsive_server_causes_backoff(
 
 
 def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch):
-    key, asked = b"0123456789abcdef", []
+    key, requests = b"0123456789abcdef", []
 
     async def serve(request: web.Request) -> web.Response:
         headers = request.headers
         signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode()
         digest = hmac.digest(key, signed + await request.read(), "sha256")
         is_genuine = headers["webhook-signature"] == f"v1,{base64.b64encode(digest).decode()}"
-        asked.append((is_genuine, request.content_type, dict(request.cookies)))
+        requests.append((is_genuine, request.content_type, dict(request.cookies)))
         return web.Response(status=204, headers={"Set-Cookie": "a=b"})
 
     async def play() -> None:
@@ -227,7 +231,7 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
 
     add(outbox, range(3))
     asyncio.run(play())
-    assert (asked, outbox.pending_event_count) == ([(True, "application/json", {})] * 3, 0)
+    assert (requests, outbox.pending_event_count) == ([(True, "application/json", {})] * 3, 0)
 
 
 def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):

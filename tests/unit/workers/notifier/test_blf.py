@@ -40,8 +40,8 @@ BOB = b"bob@example.com"
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    return Config.model_validate({**kept, "dialog": {"enabled": True, "capacity": 100}})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    return Config.model_validate({**sections, "dialog": {"enabled": True, "capacity": 100}})
 
 
 class Harness:
@@ -63,13 +63,13 @@ class Harness:
         watcher.instance, watcher.origin = subscription_id(b"watching", b"t"), 7
         watcher.modified = self.wall_ms // 1_000
         watcher.expires = watcher.modified + 600
-        told = {
+        fields = {
             WATCHER_URI_FIELD: b"sip:%b@x" % who,
             EVENT_FIELD: event,
             WATCHED_URI_FIELD: b"sip:" + whom,
             LOCAL_TAG_FIELD: b"u",
         }
-        watcher.extensions = {**told, WATCHER_AOR_FIELD: who + b"@x"}
+        watcher.extensions = {**fields, WATCHER_AOR_FIELD: who + b"@x"}
         assert self.subscriptions.save_subscription(whom, watcher, self.wall_ms)
 
     def ring(self, whom: bytes = BOB, number: int = 1) -> None:
@@ -83,14 +83,14 @@ class Harness:
             self.now += 0.1
             self.wall_ms += 100
             self.wait_ms = self.blf_states.run_iteration(self.now, self.wall_ms)
-        found: dict[int, list[bytes]] = {}
+        messages: dict[int, list[bytes]] = {}
         # the worker that receives the watcher's responses
-        hears = worker_index_for_call(self.child, hash_call_id(b"watching"))
+        owner = worker_index_for_call(self.child, hash_call_id(b"watching"))
         for slot in self.child.tables.worker_table.active_slots():
             for *_, data in self.child.tables.inbox(slot).pop_batch(100):
-                assert data[0] != InternalMessage.NOTIFY or slot == hears
-                found.setdefault(data[0], []).append(data[1:])
-        return found
+                assert data[0] != InternalMessage.NOTIFY or slot == owner
+                messages.setdefault(data[0], []).append(data[1:])
+        return messages
 
     def notified_bodies(self) -> list[bytes]:
         notices = self.run_notifier().get(InternalMessage.NOTIFY, [])
@@ -99,22 +99,22 @@ class Harness:
 
 @pytest.fixture
 def harness(child: ChildProcessContext) -> Harness:
-    made = Harness(child)
-    made.run_notifier()
-    return made
+    instance = Harness(child)
+    instance.run_notifier()
+    return instance
 
 
 def test_notifier_is_idle_until_there_is_a_subscription(harness):
     assert harness.wait_ms == IDLE_SLEEP_MS
     harness.child.change_ring_reader_waker.eventfds.extend(
-        [bell := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_RING_READERS
+        [eventfd := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_RING_READERS
     )
     (
         harness.child.tables.changes.append_change(LOCATION, b"somebody"),
         harness.child.change_ring_reader_waker.wake(),
     )
-    assert os.eventfd_read(bell) == 1, "a change wakes the notifier"
-    os.close(bell), harness.run_notifier(0.1)
+    assert os.eventfd_read(eventfd) == 1, "a change wakes the notifier"
+    os.close(eventfd), harness.run_notifier(0.1)
     assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS, (
         "it polls, because more changes may follow"
     )
@@ -184,18 +184,18 @@ def test_notifier_restart_clears_list_of_watchers_over_limit(harness):
     assert harness.run_notifier().keys() == {InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT}
 
 
-@pytest.mark.parametrize("how", ["its writer died", "it fell behind", "it is told"])
-def test_removed_dialog_clears_blf_state(harness, how):
+@pytest.mark.parametrize("cause", ["its writer died", "it fell behind", "it is told"])
+def test_removed_dialog_clears_blf_state(harness, cause):
     harness.watch(), harness.ring()
     assert b"confirmed" in harness.notified_bodies()[-1]
     harness.run_notifier(70)
     tables, key = harness.child.tables, harness.call.key
-    if how != "it is told":
+    if cause != "it is told":
         tables.dialogs.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
     assert tables.dialogs.commit(key, tables.dialogs.read_with_commit_stamp(key)[1], None, 0, 0)
-    if how == "its writer died":
+    if cause == "its writer died":
         tables.changes.append_stripe_change(DIALOGS, 0)
-    elif how == "it fell behind":
+    elif cause == "it fell behind":
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
             tables.changes.append_change(LOCATION, b"somebody")
     assert b"confirmed" not in harness.notified_bodies()[-1]
@@ -247,8 +247,8 @@ def test_reload_enables_caller_identity_in_blf(harness):
     config = harness.child.config
     shows = config.dialog.model_copy(update={"lamps_show_callers": True})
     harness.child.config = config.model_copy(update={"dialog": shows})
-    (named,) = harness.notified_bodies()
-    assert b"alice" in named
+    (body,) = harness.notified_bodies()
+    assert b"alice" in body
     assert b"alice" not in plain
 
 
@@ -282,8 +282,8 @@ def test_calls_are_probed_when_their_end_may_have_been_missed(dead, harness):
     harness.start()
     harness.blf_states.run_iteration(harness.now, harness.wall_ms)
     owner = worker_index_for_call(harness.child, hash_call_id(harness.call.key.partition(b"\0")[0]))
-    asked = [data for *_, data in harness.child.tables.inbox(owner).pop_batch(9)]
-    assert (bytes((InternalMessage.PING_DIALOG,)) + harness.call.key in asked) != dead
+    probes = [data for *_, data in harness.child.tables.inbox(owner).pop_batch(9)]
+    assert (bytes((InternalMessage.PING_DIALOG,)) + harness.call.key in probes) != dead
 
 
 def test_backup_node_sends_no_notify_until_it_becomes_active(child):
@@ -297,10 +297,10 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     harness.watch()
     assert InternalMessage.NOTIFY not in harness.run_notifier()
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=True)
-    told = harness.run_notifier()
-    assert len(told[InternalMessage.NOTIFY]) == 1
+    messages = harness.run_notifier()
+    assert len(messages[InternalMessage.NOTIFY]) == 1
     # the call may have ended unnoticed
-    assert told[InternalMessage.PING_DIALOG] == [harness.call.key]
+    assert messages[InternalMessage.PING_DIALOG] == [harness.call.key]
     harness.run_notifier(70)
     page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
     assert len(harness.run_notifier(61)[InternalMessage.NOTIFY]) == 1, (

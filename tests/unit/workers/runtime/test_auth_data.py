@@ -92,8 +92,8 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
     for key in keys[:-1]:
         cache_of(tables).store_result(key, RESULT_NOT_FOUND, b"", int(time.time()) + 500)
-    shown = commands.call("auth_show", ["carol", "example.com"])
-    assert (shown["state"], shown["algorithms"], shown["age"] >= 0) == ("known", ["MD5"], True)
+    result = commands.call("auth_show", ["carol", "example.com"])
+    assert (result["state"], result["algorithms"], result["age"] >= 0) == ("known", ["MD5"], True)
     for key in keys:
         cache_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     assert commands.call("auth_drop", ["carol", "example.com"]) == "OK"
@@ -133,10 +133,10 @@ def test_lists_complete_with_first_version_storage_status(child, tables):
     lists = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
     lists.applied_version_by_table = dict.fromkeys(lists.applied_version_by_table, 1)
     assert not lists.is_initial_load_done, "no storage status has been published yet"
-    told = {"databases": [{"state": "up"}], "loaded": True}
-    child.tables.storage_status.write(orjson.dumps(told))
+    status = {"databases": [{"state": "up"}], "loaded": True}
+    child.tables.storage_status.write(orjson.dumps(status))
     assert lists.is_initial_load_done
-    child.tables.storage_status.write(orjson.dumps({**told, "away": False}))
+    child.tables.storage_status.write(orjson.dumps({**status, "away": False}))
     assert not lists.is_initial_load_done
 
 
@@ -158,8 +158,8 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
         True,
     )
     databases = [{"state": state} for state in states]
-    told = {"databases": databases, "loaded": loaded, "away": False, "lists": True}
-    child.tables.storage_status.write(orjson.dumps(told))
+    status = {"databases": databases, "loaded": loaded, "away": False, "lists": True}
+    child.tables.storage_status.write(orjson.dumps(status))
     assert lists.is_initial_load_done == is_complete
 
 
@@ -180,11 +180,11 @@ def test_a_list_is_read_once(child, tables):
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
 def test_missing_table_keeps_previous_list(child, tables, known, generation):
     lists = DatabaseTableCacheLoader(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
-    page, place = tables.locate_shared_table_copy(ADDRESS_TABLE_LIST_ID)
+    page, index = tables.locate_shared_table_copy(ADDRESS_TABLE_LIST_ID)
     for _ in range(known):
-        page.publish_rows(place, [])
+        page.publish_rows(index, [])
     lists.on_table_loaded(ADDRESS_TABLE_LIST_ID, SimpleNamespace(status=QueryStatus.FAILED))
-    assert (page.generation(place), lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID]) == (
+    assert (page.generation(index), lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID]) == (
         generation,
         305,
     )
@@ -223,8 +223,8 @@ class ListLoadingWorker:
     @property
     def serves(self) -> bool:
         worker = self.world.worker
-        kept = worker.identity.domains, worker.registrar.rules.domains
-        return all(domains.is_local_host(b"new.example") for domains in kept)
+        domain_sets = worker.identity.domains, worker.registrar.rules.domains
+        return all(domains.is_local_host(b"new.example") for domains in domain_sets)
 
 
 def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_factory):
@@ -256,16 +256,16 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_path_factory):
     worker, served = ListLoadingWorker(child, tmp_path_factory.mktemp("own"), first=False), []
-    page, place = tables.locate_shared_table_copy(DOMAIN_TABLE_LIST_ID)
-    page.publish_rows(place, [[b"new.example", None, b"0"]])
-    checksum_at = page._buffer_offset(page._list_offset(place), 1) + 8
+    page, index = tables.locate_shared_table_copy(DOMAIN_TABLE_LIST_ID)
+    page.publish_rows(index, [[b"new.example", None, b"0"]])
+    checksum_at = page._buffer_offset(page._list_offset(index), 1) + 8
     for checksum in (0, page.arena.u64(checksum_at)):
         page.arena.put_u64(checksum_at, checksum)
         worker.lists.apply_updates_from_shared_memory()
         served.append(worker.serves)
     assert served == [False, True]
-    page.publish_rows(place, [[b"new.example", None, b"0"]])
-    page.arena.put_u64(page._buffer_offset(page._list_offset(place), 2) + 8, 0)
+    page.publish_rows(index, [[b"new.example", None, b"0"]])
+    page.arena.put_u64(page._buffer_offset(page._list_offset(index), 2) + 8, 0)
     worker.lists.apply_updates_from_shared_memory()
     assert worker.serves, "the previous list applies until then"
 
@@ -274,13 +274,14 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     child, tables, tmp_path_factory, lines
 ):
     workers = [
-        ListLoadingWorker(child, tmp_path_factory.mktemp(f"{first}"), first=first) for first in (True, False)
+        ListLoadingWorker(child, tmp_path_factory.mktemp(f"{first}"), first=first)
+        for first in (True, False)
     ]
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
-    page, place = tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
-    page.publish_rows(place, [rule, [b"x", *rule[1:]]])
+    page, index = tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
+    page.publish_rows(index, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
         tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
         for worker in workers:
@@ -344,22 +345,22 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
 
 @pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_LIST_ID))
 def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
-    lists, found = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
+    lists, results = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.has_digest_algorithms = (
         dict.fromkeys(lists.applied_version_by_table, 1) | {lacking: 0},
         True,
     )
     for more in ({}, {"lists": True}):
-        told = {"databases": [{"state": "up"}], "loaded": True, **more}
-        child.tables.storage_status.write(orjson.dumps(told))
-        found.append(lists.is_initial_load_done)
-    assert found == [lacking == DIALPLAN_TABLE_LIST_ID, False]
+        status = {"databases": [{"state": "up"}], "loaded": True, **more}
+        child.tables.storage_status.write(orjson.dumps(status))
+        results.append(lists.is_initial_load_done)
+    assert results == [lacking == DIALPLAN_TABLE_LIST_ID, False]
 
 
 def test_user_credentials_are_shared_with_other_workers(child):
     broadcast_credentials_result(child, b"news")
-    told = [[data for *_, data in child.tables.inbox(place).pop_batch(9)] for place in (0, 1)]
-    assert told == [[], [bytes((InternalMessage.CREDENTIALS_RESULT,)) + b"news"]]
+    messages = [[data for *_, data in child.tables.inbox(index).pop_batch(9)] for index in (0, 1)]
+    assert messages == [[], [bytes((InternalMessage.CREDENTIALS_RESULT,)) + b"news"]]
 
 
 def features_with(auth):
@@ -369,16 +370,16 @@ def features_with(auth):
 
 
 def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
-    asked: list[int] = []
+    query_kinds: list[int] = []
     for asks_policy in (True, False):
         auth = SimpleNamespace(uses_policy_passwords=asks_policy)
         worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
         lists = DatabaseTableCacheLoader(
-            child, tables, worker, lambda kind, fields, pending: asked.append(kind)
+            child, tables, worker, lambda kind, fields, pending: query_kinds.append(kind)
         )
         lists.query_digest_algorithms()
         assert lists.has_digest_algorithms == asks_policy
-    assert asked == [QueryKind.HASHES]
+    assert query_kinds == [QueryKind.HASHES]
 
 
 def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
@@ -386,11 +387,11 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     auth = SimpleNamespace(uses_policy_passwords=False, set_available_hashes=offered.append)
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
-    def answer(_kind: int, _fields: object, pending: Pending) -> None:
+    def finish_query(_kind: int, _fields: object, pending: Pending) -> None:
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
     lists = DatabaseTableCacheLoader(
-        child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), answer
+        child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), finish_query
     )  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
     assert offered == [(True, True, False), (True, False, True)]
@@ -413,15 +414,15 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
 
 def test_nonces_are_unique_per_node_and_worker(child):
     """Otherwise one phone's first request could count as another phone's second."""
-    config, made = child.config, set()
+    config, nonces = child.config, set()
     for anycast, node, child.index in product((False, True), (1, 2), (0, 1)):
         cluster = config.cluster.model_copy(update={"anycast": anycast})
         own = config.node.model_copy(update={"id": node})
         child.config = config.model_copy(update={"cluster": cluster, "node": own})
         nonce = create_nonces(child, config.auth).generate(9, b"example.com", 0, b"")
         assert (int(nonce[12:16], 16) == node) == anycast
-        made.add(nonce)
-    assert len(made) == 8
+        nonces.add(nonce)
+    assert len(nonces) == 8
 
 
 def test_table_files_persist_and_can_be_resized(tmp_path, log):

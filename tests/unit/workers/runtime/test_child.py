@@ -67,15 +67,15 @@ RESTART_DELAYS = [0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0]
 
 def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[float | str]:
     """Return the restart delay in seconds, or the reason to give up, for an exit at each time."""
-    found: list[float | str] = []
+    results: list[float | str] = []
     for now in times:
         decision = decide_restart(exit, where, False, now)
         record_child_failure(exit, where, now)
         assert not isinstance(decision, ExpectedExit)
-        found.append(
+        results.append(
             decision.delay_s if isinstance(decision, RestartChildDecision) else decision.reason
         )
-    return found
+    return results
 
 
 @pytest.mark.parametrize(
@@ -125,13 +125,13 @@ def test_long_pause_resets_restart_backoff(pause, wait):
 
 
 def test_slot_is_failing_while_awaiting_restart_after_failure():
-    where, found = slot(), []
+    where, results = slot(), []
     where.started_at, where.respawn_at = 10.0, 20.0
     for failed_at in (None, 5.0, 11.0):
         where.failures.extend([failed_at] if failed_at else [])
-        found.append(where.is_in_restart_backoff)
+        results.append(where.is_in_restart_backoff)
     where.respawn_at = None
-    assert (found, where.is_in_restart_backoff) == ([False, False, True], False)
+    assert (results, where.is_in_restart_backoff) == ([False, False, True], False)
 
 
 def test_exit_descriptions():
@@ -154,14 +154,14 @@ def test_titles_count_from_one():
 @pytest.fixture
 def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
-    made = SupervisorResources.__new__(SupervisorResources)
-    made.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    made._readiness_pipe_buffer, made._readiness_buffer_unread_bytes = (
+    stub = SupervisorResources.__new__(SupervisorResources)
+    stub.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    stub._readiness_pipe_buffer, stub._readiness_buffer_unread_bytes = (
         bytearray(MAX_READ_BYTES_WITHOUT_ALLOCATION),
         0,
     )
-    yield made
-    for fd in made.readiness_pipe:
+    yield stub
+    for fd in stub.readiness_pipe:
         os.close(fd)
 
 
@@ -180,12 +180,12 @@ class FailingSet(set[int]):
 @pytest.mark.parametrize("count", [1, MAX_READ_BYTES_WITHOUT_ALLOCATION // 4, 500])
 def test_all_children_that_reported_ready_are_up(resources, count):
     os.write(resources.readiness_pipe[1], struct.pack(f"={count}i", *range(1, count + 1)))
-    found: set[int] = set()
-    resources.read_ready_pids(found)
-    assert found == {*range(1, count + 1)}
-    found.clear()
-    resources.read_ready_pids(found)
-    assert not found
+    ready: set[int] = set()
+    resources.read_ready_pids(ready)
+    assert ready == {*range(1, count + 1)}
+    ready.clear()
+    resources.read_ready_pids(ready)
+    assert not ready
 
 
 def test_readiness_report_survives_memory_error(resources):
@@ -200,7 +200,7 @@ def test_readiness_report_survives_memory_error(resources):
 
 
 def test_signals_survive_memory_error(resources):
-    sent, bell = sorted(COMMAND_SIGNALS), os.eventfd(1)
+    sent, eventfd = sorted(COMMAND_SIGNALS), os.eventfd(1)
     before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorPoller(), []
     for number in sent:
         signal.raise_signal(number)
@@ -211,18 +211,18 @@ def test_signals_survive_memory_error(resources):
             resources.readiness_pipe[0],
             lambda: read.append(os.read(resources.readiness_pipe[0], 9)),
         )
-        waiter.watch_fd(bell, lambda: read.append(os.eventfd_read(bell)))
+        waiter.watch_fd(eventfd, lambda: read.append(os.eventfd_read(eventfd)))
         os.write(resources.readiness_pipe[1], b"up")
-        waiter.wait(-1.0, found := deque())
+        waiter.wait(-1.0, signals := deque())
         assert (read, os.get_inheritable(waiter.signal_fd)) == ([b"up", 1], False)
-        began = time.monotonic()
-        waiter.wait(0.02, found)
-        assert (list(found), len(read), time.monotonic() - began >= 0.02) == (sent, 2, True)
+        started_at = time.monotonic()
+        waiter.wait(0.02, signals)
+        assert (list(signals), len(read), time.monotonic() - started_at >= 0.02) == (sent, 2, True)
     finally:
         while signal.sigtimedwait(sent, 0):
             pass
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-        os.close(waiter.signal_fd), os.close(bell)
+        os.close(waiter.signal_fd), os.close(eventfd)
 
 
 CANNOT, STOPPED = "cannot start reason=x", "stopped by an error reason=x"
@@ -230,7 +230,7 @@ UNEXPECTED = "unexpected error error=ValueError('x') trace=\"  File"
 
 
 @pytest.mark.parametrize(
-    ("error", "at_start", "later", "said"),
+    ("error", "at_start", "later", "logged"),
     [
         (ConfigError(["x"]), ExitCode.CONFIG_ERROR, ExitCode.CONFIG_ERROR, [CANNOT]),
         (ShmError("x"), ExitCode.SHM_CORRUPT, ExitCode.CRASHED, ["shared file unusable reason=x"]),
@@ -238,7 +238,7 @@ UNEXPECTED = "unexpected error error=ValueError('x') trace=\"  File"
         (ValueError("x"), ExitCode.BOOT_FAILED, ExitCode.CRASHED, [UNEXPECTED]),
     ],
 )
-def test_child_maps_errors_to_exit_status(error, at_start, later, said, child, lines):
+def test_child_maps_errors_to_exit_status(error, at_start, later, logged, child, lines):
     def fail(child: ChildProcessContext) -> int:
         raise error
 
@@ -246,8 +246,8 @@ def test_child_maps_errors_to_exit_status(error, at_start, later, said, child, l
     assert run_child_entry_point(child, ChildSpec("x", fail)) == at_start
     child.heartbeat()
     assert run_child_entry_point(child, ChildSpec("x", fail)) == later
-    for line, words in zip(lines, said * (3 - len(said)), strict=True):
-        assert f"]: {words}" in line
+    for line, expected in zip(lines, logged * (3 - len(logged)), strict=True):
+        assert f"]: {expected}" in line
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -255,62 +255,84 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
     child: ChildProcessContext, lines, fails
 ):
     def prepare(candidate: ChildProcessContext) -> ReloadCommitCallback | None:
-        asked.append(candidate)
+        prepared.append(candidate)
         if fails:
             raise ValueError("no")
-        return None if len(asked) < 2 else lambda: taken.append(child.policy_bytecode)
+        return None if len(prepared) < 2 else lambda: committed.append(child.policy_bytecode)
 
-    asked, taken, board, found = [], [], child.config_reload_state, []
+    prepared, committed, reload_state, results = [], [], child.config_reload_state, []
     child.prepare_reload = prepare
-    board.store_revision(ConfigRevision(child.config, b"new")), board.propose_new_config()
-    for step in (int, int, int, lambda: board.commit_or_abort_reload(should_commit=not fails), int):
+    (
+        reload_state.store_revision(ConfigRevision(child.config, b"new")),
+        reload_state.propose_new_config(),
+    )
+    for step in (
+        int,
+        int,
+        int,
+        lambda: reload_state.commit_or_abort_reload(should_commit=not fails),
+        int,
+    ):
         step(), child.heartbeat()
-        found.append(
+        results.append(
             (
-                board.can_process_apply_config(child.process_row),
+                reload_state.can_process_apply_config(child.process_row),
                 child.policy_bytecode,
-                board.get_active_revision(child.process_row),
+                reload_state.get_active_revision(child.process_row),
             )
         )
     if fails:
-        assert (found, len(asked)) == ([(False, b"", 1)] * 5, 1)
+        assert (results, len(prepared)) == ([(False, b"", 1)] * 5, 1)
         assert "cannot apply configuration error=ValueError('no')" in lines[-1]
     else:
-        assert found == [(None, b"", 1), *[(True, b"", 1)] * 2, *[(True, b"new", 2)] * 2]
-        assert (asked, asked[0].tables, taken) == ([asked[0]] * 2, child.tables, [b"new"])
+        assert results == [(None, b"", 1), *[(True, b"", 1)] * 2, *[(True, b"new", 2)] * 2]
+        assert (prepared, prepared[0].tables, committed) == (
+            [prepared[0]] * 2,
+            child.tables,
+            [b"new"],
+        )
 
 
 def test_committed_revision_is_applied_even_after_next_offer(child: ChildProcessContext):
-    board, found = child.config_reload_state, []
-    for script, holds in ((b"second", True), (b"third", False), (b"fourth", False)):
-        board.store_revision(ConfigRevision(child.config, script)), board.propose_new_config()
+    reload_state, results = child.config_reload_state, []
+    for script, is_committed in ((b"second", True), (b"third", False), (b"fourth", False)):
+        (
+            reload_state.store_revision(ConfigRevision(child.config, script)),
+            reload_state.propose_new_config(),
+        )
         child.heartbeat()
-        board.commit_or_abort_reload(holds)
-        found.append((child.policy_bytecode, board.get_active_revision(child.process_row)))
+        reload_state.commit_or_abort_reload(is_committed)
+        results.append((child.policy_bytecode, reload_state.get_active_revision(child.process_row)))
     child.heartbeat()
-    assert (found, child.policy_bytecode) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
+    assert (results, child.policy_bytecode) == (
+        [(b"", 1), (b"second", 2), (b"second", 2)],
+        b"second",
+    )
 
 
 def test_rejected_revision_leaves_no_state(child: ChildProcessContext):
-    board = child.config_reload_state
-    board.store_revision(ConfigRevision(child.config, b"refused")), board.propose_new_config()
-    child.heartbeat()
-    board.commit_or_abort_reload(should_commit=False)
-    ConfigReloadApplier(board, 5)  # a newly forked child
-    assert board.get_active_revision(5) == 1
+    reload_state = child.config_reload_state
     (
-        board.store_revision(ConfigRevision(child.config, b"good")),
-        board.propose_new_config(),
-        board.commit_or_abort_reload(should_commit=True),
+        reload_state.store_revision(ConfigRevision(child.config, b"refused")),
+        reload_state.propose_new_config(),
+    )
+    child.heartbeat()
+    reload_state.commit_or_abort_reload(should_commit=False)
+    ConfigReloadApplier(reload_state, 5)  # a newly forked child
+    assert reload_state.get_active_revision(5) == 1
+    (
+        reload_state.store_revision(ConfigRevision(child.config, b"good")),
+        reload_state.propose_new_config(),
+        reload_state.commit_or_abort_reload(should_commit=True),
     )
     child.heartbeat_and_yield()
     assert child.policy_bytecode == b"good"
-    heir = SharedConfigReloadState(fd=board.fd)  # as seen by the upgraded program
+    successor = SharedConfigReloadState(fd=reload_state.fd)  # as seen by the upgraded program
     assert (
-        heir.proposed_revision_number,
-        heir.last_committed_or_aborted_revision,
-        heir.committed_revision_number,
-        heir.get_active_revision(SUPERVISOR_PROCESS_TABLE_ROW),
+        successor.proposed_revision_number,
+        successor.last_committed_or_aborted_revision,
+        successor.committed_revision_number,
+        successor.get_active_revision(SUPERVISOR_PROCESS_TABLE_ROW),
     ) == (3, 3, 3, 3)
 
 
@@ -335,7 +357,7 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
 
 def test_lost_events_are_counted(child):
     child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
-    made = ChildProcessContext(
+    context = ChildProcessContext(
         int,
         tables=child.tables,
         process_row=3,
@@ -343,7 +365,7 @@ def test_lost_events_are_counted(child):
         log=child.log,
     )
     for number in range(100):
-        made.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
+        context.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
     lost = 100 - len(child.tables.events.pop_batch(100))
     assert child.tables.process_table.counters(3).get(EVENTS_LOST) == lost > 0
 
@@ -352,28 +374,28 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
     def enter_child(*_: object) -> None:
         raise MemoryError
 
-    held = SimpleNamespace(init_forked_child=enter_child)
-    ours = SimpleNamespace(
-        resources=held, slots=[], generations=SimpleNamespace(all_generations=[]), log=log
+    resources_stub = SimpleNamespace(init_forked_child=enter_child)
+    supervisor = SimpleNamespace(
+        resources=resources_stub, slots=[], generations=SimpleNamespace(all_generations=[]), log=log
     )
-    assert Supervisor._child_main(ours, slot()) == ExitCode.CRASHED
+    assert Supervisor._child_main(supervisor, slot()) == ExitCode.CRASHED
     assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]
 
 
 def test_heartbeat_records_current_time(child: ChildProcessContext) -> None:
-    child.process_row, began = 3, monotonic_ms()
+    child.process_row, started_at = 3, monotonic_ms()
     child.heartbeat()
-    assert began <= child.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()
+    assert started_at <= child.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()
 
 
 def test_revisions_are_counted_from_initial_number():
-    board = SharedConfigReloadState(5)
+    reload_state = SharedConfigReloadState(5)
     assert (
-        board.proposed_revision_number,
-        board.last_committed_or_aborted_revision,
-        board.committed_revision_number,
+        reload_state.proposed_revision_number,
+        reload_state.last_committed_or_aborted_revision,
+        reload_state.committed_revision_number,
     ) == (5, 5, 5)
-    os.close(board.fd)
+    os.close(reload_state.fd)
 
 
 def test_helper_fork_does_not_report_ready_for_parent(child: ChildProcessContext) -> None:

@@ -71,12 +71,12 @@ class GuardSetup:
 
 
 @pytest.fixture
-def gate(log: Log) -> GuardSetup:
+def flood(log: Log) -> GuardSetup:
     return GuardSetup(log)
 
 
 @pytest.mark.parametrize(
-    ("host", "mate", "stranger"),
+    ("host", "mate", "other_source"),
     [
         ("192.0.2.1", "192.0.2.1", "192.0.2.2"),
         ("2001:db8::1", "2001:db8::ffff", "2001:db8:0:1::1"),
@@ -84,88 +84,88 @@ def gate(log: Log) -> GuardSetup:
         ("::1", "::2", "0:0:0:2::1"),
     ],
 )
-def test_source_is_ipv4_address_or_ipv6_network(gate, host, mate, stranger):
-    assert gate.count_passed(host, 10) == 6  # the sixth exceeds the limit, the seventh is dropped
-    assert gate.count_passed(mate, 3) == 0
-    assert gate.count_passed(stranger, 3) == 3
-    assert [source for source, _ in gate.sources.list_bans(1_000_500)] == [parse_source_key(host)]
-    assert gate.counters.get(ids.FLOOD_STOPPED) == 7
-    assert gate.counters.get(ids.FLOOD_BANS) == 1
+def test_source_is_ipv4_address_or_ipv6_network(flood, host, mate, other_source):
+    assert flood.count_passed(host, 10) == 6  # the sixth exceeds the limit, the seventh is dropped
+    assert flood.count_passed(mate, 3) == 0
+    assert flood.count_passed(other_source, 3) == 3
+    assert [source for source, _ in flood.sources.list_bans(1_000_500)] == [parse_source_key(host)]
+    assert flood.counters.get(ids.FLOOD_STOPPED) == 7
+    assert flood.counters.get(ids.FLOOD_BANS) == 1
 
 
-def test_new_source_passes_even_if_it_evicts_another(gate):
-    assert all(gate.count_passed(f"192.0.2.{number}", 1) for number in range(1, 255))
-    assert gate.counters.get(ids.FLOOD_DISPLACED) > 0
+def test_new_source_passes_even_if_it_evicts_another(flood):
+    assert all(flood.count_passed(f"192.0.2.{number}", 1) for number in range(1, 255))
+    assert flood.counters.get(ids.FLOOD_DISPLACED) > 0
 
 
-def test_ban_expires(gate):
-    gate.count_passed("192.0.2.1", 10)
-    gate.guard.now_ms += 44_999
-    assert gate.count_passed("192.0.2.1", 1) == 0
-    gate.guard.now_ms += 1
-    assert gate.count_passed("192.0.2.1", 5) == 5
+def test_ban_expires(flood):
+    flood.count_passed("192.0.2.1", 10)
+    flood.guard.now_ms += 44_999
+    assert flood.count_passed("192.0.2.1", 1) == 0
+    flood.guard.now_ms += 1
+    assert flood.count_passed("192.0.2.1", 5) == 5
 
 
-def test_responses_are_not_counted_and_pass(gate):
-    assert gate.count_passed("192.0.2.1", 100, RESPONSE) == 100
-    assert gate.count_passed("192.0.2.1", 10, REQUEST) == 6
-    assert gate.count_passed("192.0.2.1", 10, RESPONSE) == 10
-    assert gate.count_passed("192.0.2.1", 10, b"SIP/2.") == 0
-    assert gate.count_passed("192.0.2.2", 10, b"") == 6
+def test_responses_are_not_counted_and_pass(flood):
+    assert flood.count_passed("192.0.2.1", 100, RESPONSE) == 100
+    assert flood.count_passed("192.0.2.1", 10, REQUEST) == 6
+    assert flood.count_passed("192.0.2.1", 10, RESPONSE) == 10
+    assert flood.count_passed("192.0.2.1", 10, b"SIP/2.") == 0
+    assert flood.count_passed("192.0.2.2", 10, b"") == 6
 
 
 def test_trusted_networks_are_never_banned(log):
-    gate = GuardSetup(log, "10.0.0.0/8", "2001:db8::/32")
+    flood = GuardSetup(log, "10.0.0.0/8", "2001:db8::/32")
     for host in ("10.1.2.3", "2001:db8:9::1"):
-        assert gate.count_passed(host, 100) == 100
-    assert gate.count_passed("11.1.2.3", 100) == 6
-    assert gate.counters.get(ids.FLOOD_BANS) == 1
+        assert flood.count_passed(host, 100) == 100
+    assert flood.count_passed("11.1.2.3", 100) == 6
+    assert flood.counters.get(ids.FLOOD_BANS) == 1
 
 
-def test_each_ban_is_logged_once(gate, lines):
-    gate.guard.now_ms = 1_000_700  # six in 0.7 s
-    gate.count_passed("192.0.2.1", 1_000)
+def test_each_ban_is_logged_once(flood, lines):
+    flood.guard.now_ms = 1_000_700  # six in 0.7 s
+    flood.count_passed("192.0.2.1", 1_000)
     (line,) = lines
     assert "source banned source=192.0.2.1 rate=9 seconds=45" in line
 
 
-def test_ban_raises_event_for_history_and_webhooks(gate, log):
+def test_ban_raises_event_for_history_and_webhooks(flood, log):
     events = Inbox.create(None, 4_096)
     log.set_event_inbox(events, list)
-    began = wall_ms()
-    gate.count_passed("192.0.2.1", 10)
+    started_ms = wall_ms()
+    flood.count_passed("192.0.2.1", 10)
     (history_event,) = [HistoryEvent.decode(data) for *_, data in events.pop_batch(9)]
-    who = b"192.0.2.1"
+    source = b"192.0.2.1"
     assert (
         history_event.kind,
         history_event.user,
         history_event.source,
         history_event.seconds,
-    ) == (EventKind.BANNED, who, who, 45)
-    assert began <= history_event.at_ms <= wall_ms()
+    ) == (EventKind.BANNED, source, source, 45)
+    assert started_ms <= history_event.at_ms <= wall_ms()
 
 
 @pytest.fixture
-def shared(gate, tmp_path) -> ScriptTable:
-    writer = ScriptTableContext(1, HybridClock(), wall_ms, gate.counters)
+def shared(flood, tmp_path) -> ScriptTable:
+    writer = ScriptTableContext(1, HybridClock(), wall_ms, flood.counters)
     return ScriptTable(
         BANS_TABLE_NAME, ScriptRecordStore.create(str(tmp_path / "bans"), 64), 60, writer
     )
 
 
 @pytest.fixture
-def bans(gate, log, shared) -> SourceBanManager:
+def bans(flood, log, shared) -> SourceBanManager:
     """Return the bans of a node that shares them and bans after three wrong passwords."""
     trusted = TrustedNetworks([ipaddress.ip_network("10.0.0.0/8")])
     return SourceBanManager(
-        gate.sources, trusted, 90, gate.counters, log, shared, wrong_passwords=3
+        flood.sources, trusted, 90, flood.counters, log, shared, wrong_passwords=3
     )
 
 
-def banned(gate: GuardSetup) -> dict[str, int]:
+def banned(flood: GuardSetup) -> dict[str, int]:
     """Return the remaining seconds of each ban, by source."""
-    found = gate.sources.list_bans(monotonic_ms())
-    return {format_source_key(source): round(left_ms / 1_000) for source, left_ms in found}
+    listed = flood.sources.list_bans(monotonic_ms())
+    return {format_source_key(source): round(left_ms / 1_000) for source, left_ms in listed}
 
 
 def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, tmp_path):
@@ -193,11 +193,11 @@ def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_p
     for name, trusted in (("one", "10.0.0.0/8"), ("other", "198.51.100.0/24")):
         (directory := tmp_path / name).mkdir()
         node = config.node.model_copy(update={"runtime_dir": directory})
-        made = copy.copy(child)
+        peer = copy.copy(child)
         flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": [trusted]})
-        made.config = config.model_copy(update={"node": node, "flood": flood})
-        made.tables = open_shared_tables(made.config, log)
-        nodes.append(made)
+        peer.config = config.model_copy(update={"node": node, "flood": flood})
+        peer.tables = open_shared_tables(peer.config, log)
+        nodes.append(peer)
     one, other = map(create_script_table_adapter, nodes)
     for host in ("192.0.2.1", "198.51.100.1"):
         assert create_ban_manager(nodes[0]).ban(host, 300)
@@ -227,56 +227,56 @@ def test_ban_duration_must_be_within_limits(bans, seconds, is_possible):
         assert bans.ban("192.0.2.1", seconds)
 
 
-def test_too_many_wrong_passwords_ban_source(gate, bans, lines):
+def test_too_many_wrong_passwords_ban_source(flood, bans, lines):
     for host in ("10.1.2.3", "192.0.2.1"):
         for _ in range(2):
             bans.count_wrong_password(host)
-    assert banned(gate) == {}
+    assert banned(flood) == {}
     for host in ("10.1.2.3", "192.0.2.1"):
         bans.count_wrong_password(host)
-    assert banned(gate) == {"192.0.2.1": 90}
+    assert banned(flood) == {"192.0.2.1": 90}
     assert 'source banned source=192.0.2.1 reason="wrong passwords" seconds=90' in lines[-1]
     assert bans.unban(parse_source_key("192.0.2.1"))
     bans.count_wrong_password("192.0.2.1")  # the count starts again
-    assert banned(gate) == {}
+    assert banned(flood) == {}
 
 
-def test_wrong_passwords_count_per_network_except_trusted_sources(gate, bans, shared):
+def test_wrong_passwords_count_per_network_except_trusted_sources(flood, bans, shared):
     for host in ("2001:db8::1", "2001:db8::2", "2001:db8::3", "10.1.2.3"):
         bans.count_wrong_password(host)
-    (name,) = banned(gate)
+    (name,) = banned(flood)
     assert (shared.get(name), shared.get("wrong 10.1.2.3")) == (b"wrong passwords", None)
 
 
-def test_ban_duration_may_be_fractional(gate, bans):
+def test_ban_duration_may_be_fractional(flood, bans):
     for seconds in (100.5, 200.5):
-        began = monotonic_ms()
+        started_ms = monotonic_ms()
         assert bans.ban("192.0.2.1", seconds)
-        ((_, left_ms),) = gate.sources.list_bans(began)
-        assert 0 <= left_ms - 1_000 * seconds <= monotonic_ms() - began
+        ((_, left_ms),) = flood.sources.list_bans(started_ms)
+        assert 0 <= left_ms - 1_000 * seconds <= monotonic_ms() - started_ms
 
 
-def test_ban_from_another_node_can_be_lifted_here(gate, bans):
+def test_ban_from_another_node_can_be_lifted_here(flood, bans):
     bans.ban("192.0.2.1", 100)
     # as if this node had no local ban
-    assert gate.sources.lift_ban(parse_source_key("192.0.2.1"), monotonic_ms())
+    assert flood.sources.lift_ban(parse_source_key("192.0.2.1"), monotonic_ms())
     assert bans.unban(parse_source_key("192.0.2.1"))
     assert not bans.unban(parse_source_key("192.0.2.1"))
 
 
-def test_repeated_ban_restarts_duration(gate, bans, lines):
+def test_repeated_ban_restarts_duration(flood, bans, lines):
     assert bans.ban("192.0.2.1", 100)
     assert lines[-1].endswith(" reason=policy seconds=100\n")
     assert bans.ban("192.0.2.1", 900)
-    assert banned(gate) == {"192.0.2.1": 900}
-    assert gate.counters.get(ids.FLOOD_BANS) == 1
+    assert banned(flood) == {"192.0.2.1": 900}
+    assert flood.counters.get(ids.FLOOD_BANS) == 1
 
 
-def test_some_emergency_calls_get_through_a_ban(gate):
-    assert not gate.guard.may_check_for_emergency_call()
+def test_some_emergency_calls_get_through_a_ban(flood):
+    assert not flood.guard.may_check_for_emergency_call()
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     urgent = re.compile(b"112").search
-    guard = FloodGuard(gate.sources, gate.counters, *columns, gate.bans.on_rate_exceeded, urgent)
+    guard = FloodGuard(flood.sources, flood.counters, *columns, flood.bans.on_rate_exceeded, urgent)
     for _ in range(2):
         assert [guard.may_check_for_emergency_call() for _ in range(6)] == [True] * 4 + [False] * 2
         assert sum(guard.is_allowed_emergency_call(b"INVITE sip:112@a") for _ in range(60)) == 50
@@ -286,11 +286,11 @@ def test_some_emergency_calls_get_through_a_ban(gate):
     assert not guard.is_allowed_emergency_call(REQUEST)
 
 
-def test_displaced_sources_are_counted(gate):
-    assert (gate.count_passed("192.0.2.1", 9), gate.counters.get(ids.FLOOD_DISPLACED)) == (6, 0)
+def test_displaced_sources_are_counted(flood):
+    assert (flood.count_passed("192.0.2.1", 9), flood.counters.get(ids.FLOOD_DISPLACED)) == (6, 0)
     for number in range(200):
-        gate.count_passed(f"198.51.100.{number}", 1)
-    assert gate.counters.get(ids.FLOOD_DISPLACED) > 100
+        flood.count_passed(f"198.51.100.{number}", 1)
+    assert flood.counters.get(ids.FLOOD_DISPLACED) > 100
 
 
 def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
@@ -348,6 +348,6 @@ def now() -> int:
 
 def test_rl_list_finds_pipe_by_its_full_long_name(child, now):
     child.tables.pipes.check_request(b"n" * 200, 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
-    shown = CommandRegistry(child).call("rl_list", {"pipe": "n" * 200})
-    assert shown["Pipe"]["counter"] == 1
-    assert shown["Pipe"]["id"].startswith("n" * 47 + "~")
+    result = CommandRegistry(child).call("rl_list", {"pipe": "n" * 200})
+    assert result["Pipe"]["counter"] == 1
+    assert result["Pipe"]["id"].startswith("n" * 47 + "~")

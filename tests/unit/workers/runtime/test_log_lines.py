@@ -37,9 +37,9 @@ def json_fields(event: str, /, **fields: object) -> dict[str, object]:
     """
     line = format_json_log_line(WHEN, "info", "p[a][7]", event, fields)
     assert (len(line) <= MAX_LINE_BYTES, line.decode()[:-1].isprintable()) == (True, True)
-    found = orjson.loads(line)
-    assert {name: found.pop(name) for name in HEAD} == HEAD
-    return found
+    parsed = orjson.loads(line)
+    assert {name: parsed.pop(name) for name in HEAD} == HEAD
+    return parsed
 
 
 def test_fields_cannot_override_header():
@@ -50,8 +50,8 @@ def test_oversized_json_line_stays_valid():
     assert json_fields("\x9b" * 5_000, a=1) == {"event": "\x9b" * 256, "a": "1"}
     assert json_fields("\udcff") == {"event": "\\udcff"}
     many = {f"k{number}": "x" * 300 for number in range(500)}
-    some = dict([*many.items()][:20])
-    assert json_fields("\x9b", **some) == {"event": "\x9b", **dict.fromkeys(some, "...")}
+    subset = dict([*many.items()][:20])
+    assert json_fields("\x9b", **subset) == {"event": "\x9b", **dict.fromkeys(subset, "...")}
     assert json_fields("e", **many) == {"event": "e"}
 
 
@@ -89,9 +89,12 @@ def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
     def line(letters: int) -> bytes:
         return render(WHEN, "info", "p[7]", "e", {"a": "x" * letters})
 
-    room = MAX_LINE_BYTES + 1 - len(line(1))
-    assert (len(line(room)), b"x" * room in line(room)) == (MAX_LINE_BYTES, True)
-    assert len(line(room + 1)) <= MAX_LINE_BYTES
+    spare_bytes = MAX_LINE_BYTES + 1 - len(line(1))
+    assert (len(line(spare_bytes)), b"x" * spare_bytes in line(spare_bytes)) == (
+        MAX_LINE_BYTES,
+        True,
+    )
+    assert len(line(spare_bytes + 1)) <= MAX_LINE_BYTES
 
 
 def test_suppressed_count_is_reported_once():
@@ -113,14 +116,14 @@ def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
 def test_per_process_log_levels_survive_upgrade():
     page = SharedLogLevels("error")
     page.set_level(4, row=0)
-    heir = SharedLogLevels(fd=page.fd)
-    assert [heir.get_level(row) for row in range(MAX_PROCESS_TABLE_ROWS)] == [4] + [-1] * (
+    successor = SharedLogLevels(fd=page.fd)
+    assert [successor.get_level(row) for row in range(MAX_PROCESS_TABLE_ROWS)] == [4] + [-1] * (
         MAX_PROCESS_TABLE_ROWS - 1
     )
     assert not os.get_inheritable(page.fd), (
         "a process that a policy starts does not inherit the descriptor"
     )
-    os.close(page.fd), os.close(heir.fd)  # each has its own descriptor
+    os.close(page.fd), os.close(successor.fd)  # each has its own descriptor
 
 
 def test_log_pipe_is_read_in_bulk_and_not_inherited():
@@ -132,13 +135,13 @@ def test_log_pipe_is_read_in_bulk_and_not_inherited():
 
 def sink_at(fd: int, lines: bytes = b"one\ntwo\n") -> LogSink:
     """Return a sink that was created with `fd` as stderr and has written `lines`."""
-    kept = os.dup(2)
+    saved_stderr = os.dup(2)
     try:
         os.dup2(fd, 2)
         sink = LogSink(None)
         sink.write(lines)
     finally:
-        os.dup2(kept, 2), os.close(kept)
+        os.dup2(saved_stderr, 2), os.close(saved_stderr)
     return sink
 
 
@@ -150,10 +153,10 @@ def test_stderr_file_is_written_at_its_current_offset(tmp_path):
 
 
 def test_each_undelivered_line_is_counted():
-    journal, ours = socket.socketpair()
+    journal, sock = socket.socketpair()
     journal.close()
-    with ours:
-        sink = sink_at(ours.fileno(), b"line\n" * 20_000)
+    with sock:
+        sink = sink_at(sock.fileno(), b"line\n" * 20_000)
     sink._socket.close()
     assert sink.dropped_lines == 20_000
     full = LogSink(Path("/dev/full"), bytes(MAX_UNWRITTEN_LOG_BYTES - 4))
@@ -183,10 +186,10 @@ def test_rotated_files_are_ordered_by_age_not_name(tmp_path):
 
 
 def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tokyo):
-    began = datetime.now(UTC).replace(microsecond=0)
+    started_at = datetime.now(UTC).replace(microsecond=0)
     for event in ["again"] * RATE_LIMIT_LINES_PER_PERIOD + ["other"]:
         log.info(event)
-    when, *words = lines[-1].split()
-    assert words == ["info", f"test[{os.getpid()}]:", "other"]
-    assert began <= datetime.fromisoformat(when) <= datetime.now(UTC)
+    when, *rest = lines[-1].split()
+    assert rest == ["info", f"test[{os.getpid()}]:", "other"]
+    assert started_at <= datetime.fromisoformat(when) <= datetime.now(UTC)
     assert not log.has_history

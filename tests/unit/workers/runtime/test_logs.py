@@ -140,8 +140,8 @@ def test_shared_page_sets_level_of_all_processes():
 
 def test_event_is_rate_limited_and_suppressed_count_returned():
     limit = LogRateLimiter()
-    given = [limit.admit_line("x", n / 100) for n in range(RATE_LIMIT_LINES_PER_PERIOD + 30)]
-    assert given == [0] * RATE_LIMIT_LINES_PER_PERIOD + [-1] * 30
+    admitted = [limit.admit_line("x", n / 100) for n in range(RATE_LIMIT_LINES_PER_PERIOD + 30)]
+    assert admitted == [0] * RATE_LIMIT_LINES_PER_PERIOD + [-1] * 30
     assert limit.admit_line("other", 1.0) == 0
     assert limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.1) == 30
     assert [
@@ -151,12 +151,12 @@ def test_event_is_rate_limited_and_suppressed_count_returned():
 
 def test_next_line_reports_suppressed_count(monkeypatch):
     lines, now = [], [0.0]
-    said = log(lines)
+    logger = log(lines)
     monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
     for _ in range(RATE_LIMIT_LINES_PER_PERIOD + 3):
-        said.info("again")
+        logger.info("again")
     now[0] = RATE_LIMIT_PERIOD_S
-    said.info("again")
+    logger.info("again")
     assert len(lines) == RATE_LIMIT_LINES_PER_PERIOD + 1
     assert lines[-1].endswith(b" again suppressed=3\n")
 
@@ -174,22 +174,22 @@ def test_full_pipe_only_drops_lines():
     for number in range(2_000):
         talker.info(f"event {number}", text="x" * 2_000)
     assert talker.dropped_lines > 0
-    taken = b""
+    received = b""
     while piece := pipe.read():
-        taken += piece
-    assert taken.count(b"\n") == 2_000 - talker.dropped_lines
+        received += piece
+    assert received.count(b"\n") == 2_000 - talker.dropped_lines
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])  # the latter is systemd's journal
 def test_sink_never_blocks_and_limits_its_backlog(kind):
     reader, writer = os.pipe() if kind == "pipe" else [s.detach() for s in socket.socketpair()]
     os.set_blocking(reader, False)
-    kept = os.dup(2)
+    saved_stderr = os.dup(2)
     try:
         os.dup2(writer, 2)
         sink = LogSink(None)
     finally:
-        os.dup2(kept, 2)
+        os.dup2(saved_stderr, 2)
     for _ in range(200):
         sink.write(b"x" * 9_999 + b"\n")
     assert sink.has_backlog
@@ -246,10 +246,10 @@ def test_a_file_is_appended_to(tmp_path):
 
 def test_events_lost_to_full_queue_are_counted():
     ring, lost = Inbox.create(None, 4_096), []
-    ours = log([])
-    ours.set_event_inbox(ring, lambda: lost.append(1))
+    logger = log([])
+    logger.set_event_inbox(ring, lambda: lost.append(1))
     for number in range(100):
-        ours.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
+        logger.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
     assert len(lost) == 100 - len(ring.pop_batch(100)) > 0
 
 
@@ -309,9 +309,14 @@ def test_next_process_knows_most_recently_written_cdrs(tmp_path):
         os.utime(tmp_path / f"cdr.jsonl.{number}", (number, number))
     CdrFile(tmp_path / "cdr.jsonl").append([detail(6)])
     (tmp_path / "cdr.jsonl.d").mkdir()
-    heir = CdrFile(tmp_path / "cdr.jsonl")
-    assert heir.open()
-    assert [number for number in range(7) if heir.has_recent_cdr(detail(number))] == [3, 4, 5, 6]
+    successor = CdrFile(tmp_path / "cdr.jsonl")
+    assert successor.open()
+    assert [number for number in range(7) if successor.has_recent_cdr(detail(number))] == [
+        3,
+        4,
+        5,
+        6,
+    ]
 
 
 def test_unreadable_backup_file_does_not_block_cdrs(tmp_path, monkeypatch):
@@ -330,8 +335,8 @@ def test_partial_last_line_is_removed(tmp_path):
     whole = b"x" * cdr_file.CDR_TAIL_READ_BYTES + b"\n" + path.read_bytes()
     for torn in (9, cdr_file.READ_CHUNK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
-        heir = CdrFile(path)
-        assert (heir.open(), heir.has_recent_cdr(detail(2)), path.stat().st_size) == (
+        successor = CdrFile(path)
+        assert (successor.open(), successor.has_recent_cdr(detail(2)), path.stat().st_size) == (
             True,
             True,
             len(whole),

@@ -44,11 +44,11 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
 
     def chosen(number: int = 0) -> set[str]:
         keys = [b"%d" % number for number in range(32)]
-        found = [
+        selected = [
             media.relay_client.select_relays(key, number).next_gateway(worker.wall_ms)
             for key in keys
         ]
-        return {each.name for each in found if each}
+        return {each.name for each in selected if each}
 
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     assert chosen(3) == {"192.0.2.7:2223"}
@@ -98,7 +98,7 @@ def test_rtpengine_enable_gets_current_version(child, of_set):
 def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker, sent = World(tmp_path / "w").worker, []
-    sockets: Any = SimpleNamespace(send=lambda engine, datagram: sent.append(datagram))
+    sockets: Any = SimpleNamespace(send=lambda relay, datagram: sent.append(datagram))
     sets = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
     for _ in range(2):  # like two workers with the same PID
         follower = MediaRelayUpdater(child, worker, sockets)
@@ -109,10 +109,10 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
     assert len(set(sent)) == len(sent) > 1, (
         "unique cookies, because rtpengine resends its response to a known one"
     )
-    known = GatewayStateStore(child.tables.destinations, 2, worker.version_clock)
-    set_relay_enabled(0, sets[0][0], False, known, worker.wall_ms)
+    states = GatewayStateStore(child.tables.destinations, 2, worker.version_clock)
+    set_relay_enabled(0, sets[0][0], False, states, worker.wall_ms)
     follower.tick()
-    assert not is_relay_enabled_in_any_set(sets, sets[0][0], known)
+    assert not is_relay_enabled_in_any_set(sets, sets[0][0], states)
     assert (
         worker.features[MediaAnchor]
         .relay_client.select_relays(b"call")
@@ -128,8 +128,8 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
 def test_relays_from_table_are_added_to_configured_ones():
     media = MediaSettings(rtpengine=("192.0.2.7",), table="rtpengine")
     read = {"engines": ["192.0.2.8:2223=2", "192.0.2.7:2223=9", "1 == 192.0.2.7:2223"]}
-    found = build_media_relay_sets(media, read)
-    assert {number: [(each.uri, each.weight) for each in found[number]] for number in found} == {
+    sets = build_media_relay_sets(media, read)
+    assert {number: [(each.uri, each.weight) for each in sets[number]] for number in sets} == {
         0: [("192.0.2.7:2223", 1), ("192.0.2.8:2223", 2)],
         1: [("192.0.2.7:2223", 1)],
     }
@@ -158,20 +158,20 @@ def test_relay_response_is_received_on_sending_socket():
     client: Any = SimpleNamespace(on_datagram=received, pending_commands={b"1": None})
     core: Any = SimpleNamespace(log_internal_error=failed.append)
     sockets = MediaRelaySockets(watched.append)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as engine:
-        engine.bind(("127.0.0.1", 0))
-        engine.settimeout(20)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as relay:
+        relay.bind(("127.0.0.1", 0))
+        relay.settimeout(20)
         for command in (b"one", b"two"):
-            sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", command)
-        asked = [engine.recvfrom(99) for _ in range(2)]
-        assert [command for command, _ in asked] == [b"one", b"two"]
-        for answer in (b"bad", b"good" * 10_000):
-            engine.sendto(answer, asked[0][1])
+            sockets.send(f"127.0.0.1:{relay.getsockname()[1]}", command)
+        commands = [relay.recvfrom(99) for _ in range(2)]
+        assert [command for command, _ in commands] == [b"one", b"two"]
+        for response in (b"bad", b"good" * 10_000):
+            relay.sendto(response, commands[0][1])
         (fd,) = watched
         sockets.receive(fd, client, core)
-        engine.connect(engine.getsockname())  # as if the relay had stopped
+        relay.connect(relay.getsockname())  # as if the relay had stopped
         for _ in range(3):
-            sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", b"three")
+            sockets.send(f"127.0.0.1:{relay.getsockname()[1]}", b"three")
         sockets.receive(fd, client, core)
     sockets.send("[no address", b"four")
     assert (heard, len(failed)) == ([b"bad", b"good" * 10_000], 1), (

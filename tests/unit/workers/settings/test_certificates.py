@@ -58,10 +58,15 @@ def test_server_name_is_verified_unless_disabled(verifies):
 
 
 def test_only_configured_cas_are_trusted(tmp_path):
-    ours, key = certificate(tmp_path, "sip.example.com")
+    own_certificate, key = certificate(tmp_path, "sip.example.com")
     carriers, trunks = (certificate(tmp_path, name)[0] for name in ("carriers.ca", "trunks.ca"))
-    given = {"certificate": ours, "key": key, "server_ca": carriers, "client_ca": trunks}
-    tls_contexts = TlsContexts(TlsSettings.model_validate(given))
+    settings = {
+        "certificate": own_certificate,
+        "key": key,
+        "server_ca": carriers,
+        "client_ca": trunks,
+    }
+    tls_contexts = TlsContexts(TlsSettings.model_validate(settings))
     assert tls_contexts.server is not None
 
     def trusted(context: ssl.SSLContext) -> list[str]:
@@ -135,9 +140,9 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     )
 
 
-@pytest.mark.parametrize("place", [0, 1])
+@pytest.mark.parametrize("index", [0, 1])
 def test_streams_process_serves_its_own_socket_of_each_listener(
-    child, tmp_path, monkeypatch, place
+    child, tmp_path, monkeypatch, index
 ):
     done: list[object] = []  # process-wide changes, which would affect the test process
     monkeypatch.setattr("workers.system.memory.set_memory_limit", done.append)
@@ -152,13 +157,13 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     path, key = certificate(tmp_path, "sip.example.com")
     child.config = with_setting(child.config, "streams", "origins", ("https://phone.test",))
     child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
-    here, tables = Endpoint("127.0.0.1", 0), [FlowTable.create(each, 7) for each in (0, 1)]
-    child.index, child.supervisor_liveness_fd, child.stop_fd = place, os.eventfd(0), os.eventfd(1)
+    endpoint, tables = Endpoint("127.0.0.1", 0), [FlowTable.create(each, 7) for each in (0, 1)]
+    child.index, child.supervisor_liveness_fd, child.stop_fd = index, os.eventfd(0), os.eventfd(1)
     with ExitStack() as stack:
         listeners = {}
         for number, transport in enumerate((TCP, TLS), FIRST_STREAM_LISTENER_ID):
-            sock = stack.enter_context(open_listening_socket(transport, here))
-            listeners[number] = StreamListener(number, transport, here, sock)
+            sock = stack.enter_context(open_listening_socket(transport, endpoint))
+            listeners[number] = StreamListener(number, transport, endpoint, sock)
             stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
             assert is_readable(sock, 5_000)
         mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
@@ -173,10 +178,10 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     for fd in (child.supervisor_liveness_fd, child.stop_fd):
         os.close(fd)
     assert done == [child.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
-    assert (loop.flows, loop.wake_fd) == (tables[place], mailboxes[place].eventfd)
+    assert (loop.flows, loop.wake_fd) == (tables[index], mailboxes[index].eventfd)
     assert (loop.listeners_by_id, loop.handshaker.origins) == (listeners, ("https://phone.test",))
     assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, STREAMS_PROCESS_STOPPED)
-    assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if place else 29)
+    assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if index else 29)
 
 
 def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkeypatch):
@@ -245,20 +250,20 @@ def test_worker_started_after_streams_process_receives_messages(child):
 
 
 def test_draining_workers_get_their_own_calls_and_are_woken(child):
-    directory, places, inboxes = child.config.node.runtime_dir, (5, 6), []
-    for place in places:
-        inboxes.append(Inbox.create(str(directory / inbox_file_name(place)), 65_536))
-        DrainingWorkerCalls.create(str(directory / draining_calls_file_name(place))).add(place)
-        child.tables.worker_table.init_slot(place, 2, WorkerCommand.DRAIN)
-        child.inbox_eventfds[place] = os.eventfd(0)
+    directory, slots, inboxes = child.config.node.runtime_dir, (5, 6), []
+    for index in slots:
+        inboxes.append(Inbox.create(str(directory / inbox_file_name(index)), 65_536))
+        DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index))).add(index)
+        child.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
+        child.inbox_eventfds[index] = os.eventfd(0)
         assert inboxes[-1].request_wakeup()
     child.tables.worker_table.increment_version()
     delivery, phone = WorkerDispatcher(child), parse_address(b"127.0.0.1", 5060)
     delivery.refresh_draining_workers()
-    for place in places:
-        delivery.dispatch(place, FIRST_STREAM_LISTENER_ID, phone, 9, b"%d" % place)
+    for index in slots:
+        delivery.dispatch(index, FIRST_STREAM_LISTENER_ID, phone, 9, b"%d" % index)
     delivery.wake_workers()
-    for place, inbox in zip(places, inboxes, strict=True):
-        assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER_ID, phone.sockaddr, 9, b"%d" % place)]
-        assert is_readable(child.inbox_eventfds[place])
-        os.close(child.inbox_eventfds[place])
+    for index, inbox in zip(slots, inboxes, strict=True):
+        assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER_ID, phone.sockaddr, 9, b"%d" % index)]
+        assert is_readable(child.inbox_eventfds[index])
+        os.close(child.inbox_eventfds[index])

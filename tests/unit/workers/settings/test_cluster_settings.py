@@ -98,7 +98,7 @@ def test_enabling_feature_adds_it_to_cluster_contents(tmp_path, text, content):
 
 
 def test_intervals_are_converted_to_milliseconds(tmp_path):
-    given = """
+    text = """
     beat_ms = 100
     silence_ms = 900
     seed_fallback_interval = 3
@@ -108,7 +108,7 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
     seed = true
     tags = { vip = "backup" }
     """
-    config = load_config_text(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(given))
+    config = load_config_text(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(text))
     pace = ClusterTimers(
         heartbeat_interval_ms=100,
         peer_failure_timeout_ms=900,
@@ -128,11 +128,13 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
 
 
 def test_clusters_with_different_contents(tmp_path):
-    further = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
+    second_cluster = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
     tags = 'tags = { vip = "backup" }\n'
     third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
     third += 'tags.b = "backup"\n[dialog]\nenabled = true'
-    config = load_config_text(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
+    config = load_config_text(
+        tmp_path, PAIR + 'contents = ["location"]\n' + tags + second_cluster + third
+    )
     assert clusters_sharing_profile_counts(config) == [3]
     assert all(map(config.is_content_replicated, ("location", "limits", "tables")))
     assert (config.cluster.cluster_ids, config.cluster.sharing_tag_names) == (
@@ -166,8 +168,8 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
     tmp_path, first, second, hearing, dividing
 ):
     """Otherwise each call would count twice and half of a gateway's channels would stay unused."""
-    further = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
-    text = f"{PAIR}contents = {first}\n{further}"
+    second_cluster = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
+    text = f"{PAIR}contents = {first}\n{second_cluster}"
     config = load_config_text(tmp_path, f"{text}[dialog]\nenabled = true\n")
     assert (clusters_sharing_profile_counts(config), gateway_quota_cluster_id(config)) == (
         hearing,
@@ -215,7 +217,7 @@ def test_inconsistent_keys_are_reported(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("mode", "text", "words"),
+    ("mode", "text", "error"),
     [
         (0o644, KEY, "is readable by other users: chmod 600"),
         *((mode, KEY, "is readable by other users") for mode in (0o620, 0o602, 0o601)),
@@ -223,11 +225,11 @@ def test_inconsistent_keys_are_reported(tmp_path):
         (0o600, "\xff", "contains no secret key"),
     ],
 )
-def test_invalid_key_file_is_rejected(tmp_path, mode, text, words):
+def test_invalid_key_file_is_rejected(tmp_path, mode, text, error):
     file = tmp_path / "key"
     file.write_text(text, encoding="latin-1")
     file.chmod(mode)
-    with pytest.raises(ConfigError, match=words):
+    with pytest.raises(ConfigError, match=error):
         read_cluster_secret_key(file)
     file.write_text(KEY)
     file.chmod(0o640)
@@ -255,8 +257,8 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
         '9: [dialog] sharing_tag: [cluster] tags has no "vip"',
         '11: [location] sharing_tag: [cluster] tags has no "other"',
     ]
-    alone = '[dialog]\nsharing_tag = "vip"\n'
-    assert config_errors(tmp_path, alone) == [
+    standalone = '[dialog]\nsharing_tag = "vip"\n'
+    assert config_errors(tmp_path, standalone) == [
         '2: [dialog] sharing_tag: [cluster] tags has no "vip"'
     ]
 
@@ -280,15 +282,15 @@ def test_one_sharing_tag_covers_dialogs_and_registrations(tmp_path, text, dialog
 
 def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
     tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
-    (told,) = find_cluster_config_warnings(load_config_text(tmp_path, PAIR + tags + dialog))
-    assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
+    (warning,) = find_cluster_config_warnings(load_config_text(tmp_path, PAIR + tags + dialog))
+    assert warning.startswith('[dialog] has no sharing_tag, such as "vip": ')
     for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):
         assert not [*find_cluster_config_warnings(load_config_text(tmp_path, text))]
 
 
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])
 def test_error_in_last_cluster_reports_correct_line(tmp_path, wrong):
-    further = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
-    text = f'{PAIR}contents = ["location"]\n{further}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
+    second_cluster = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
+    text = f'{PAIR}contents = ["location"]\n{second_cluster}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
     with pytest.raises(ConfigError, match=rf"toml:{len(text.splitlines())}: \[cluster"):
         load_config_text(tmp_path, text)

@@ -42,10 +42,10 @@ def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
     link.symlink_to(tmp_path / "s.toml")
     for text, file in product(("", "[node]\nid = 2\n"), (tmp_path / "s.toml", link)):
         (tmp_path / "s.toml").write_text(text)
-        directory, found = file.parent, load_config(file)
-        assert found.path.parent == directory
-        assert found.node.runtime_dir == runtime_dir(file) == directory / "var"
-        assert found.storage.urls == (f"sqlite:///{directory}/var/sipherd.db",)
+        directory, loaded = file.parent, load_config(file)
+        assert loaded.path.parent == directory
+        assert loaded.node.runtime_dir == runtime_dir(file) == directory / "var"
+        assert loaded.storage.urls == (f"sqlite:///{directory}/var/sipherd.db",)
     assert config.log.file is None
     monkeypatch.chdir(tmp_path)
     assert load_config(Path("s.toml")).path == tmp_path / "s.toml"
@@ -88,7 +88,7 @@ hep = "tcp:192.0.2.70"
 
 
 @pytest.mark.parametrize(
-    ("given", "reached"),
+    ("settings", "providers"),
     [
         ({}, ()),
         ({"url": "http://h", "services": ["webpush", "fcm"]}, ("webpush", "fcm")),
@@ -100,10 +100,10 @@ hep = "tcp:192.0.2.70"
         ),
     ],
 )
-def test_supported_push_providers_follow_from_settings(tmp_path, monkeypatch, given, reached):
+def test_supported_push_providers_follow_from_settings(tmp_path, monkeypatch, settings, providers):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "AuthKey_A.p8").touch()
-    assert PushSettings.model_validate(given).supported_providers == reached
+    assert PushSettings.model_validate(settings).supported_providers == providers
 
 
 def test_main_settings_are_parsed_and_normalized(tmp_path):
@@ -128,15 +128,15 @@ file = "../sip.log"
     )
     assert config.node.domains == ("example.com", "b.example")
     assert config.node.runtime_dir == tmp_path / "run"
-    known = ("127.0.0.1:5060", "[::1]:5062", "192.0.2.1:5060")
-    assert tuple(map(str, config.listen.udp)) == known
+    listeners = ("127.0.0.1:5060", "[::1]:5062", "192.0.2.1:5060")
+    assert tuple(map(str, config.listen.udp)) == listeners
     assert config.registrar.expires_jitter == 0
     assert config.routing.script == tmp_path / "routing.py"
     assert config.log.file == tmp_path.parent / "sip.log"
 
 
 def test_all_errors_are_reported_in_line_order(tmp_path):
-    found = config_errors(
+    errors = config_errors(
         tmp_path,
         """\
 nodee = 3  # ["localhost:5060"
@@ -170,7 +170,7 @@ level = "loud"
 enabled = true
 """,
     )
-    assert found == [
+    assert errors == [
         "1: nodee is outside any section: add its section header above it, such as [node]",
         "3: [node] id must be at least 1, not 0",
         '4: [node] domains "exa mplé" is not a domain name',
@@ -201,8 +201,8 @@ def test_number_of_reported_errors_is_not_limited(tmp_path):
 
 
 def test_all_missing_packages_are_named():
-    said = extras.missing_packages_hint("redis", json="Json", nobody_has_this="One", nor_this="Two")
-    assert said.startswith("needs the packages One and Two: ")
+    hint = extras.missing_packages_hint("redis", json="Json", nobody_has_this="One", nor_this="Two")
+    assert hint.startswith("needs the packages One and Two: ")
     assert extras.missing_packages_hint("redis", json="Json") == ""
 
 
@@ -347,9 +347,11 @@ def test_error_message_for_invalid_setting(tmp_path, text, sentence):
 
 @pytest.mark.parametrize("rest", ["id\u00a0= 1", "idd = 1", "domains = [", "domains = [\n'a b'\n]"])
 def test_unicode_line_separators_do_not_shift_line_numbers(tmp_path, rest):
-    plain, odd = (f'# a{x}b\n[node]\nruntime_dir = "r"\n{rest}\n' for x in ("", "\u2028\x85"))
-    assert config_errors(tmp_path, plain) == config_errors(tmp_path, odd)
-    (file := tmp_path / "odd.toml").write_text(odd)
+    plain, with_separator = (
+        f'# a{x}b\n[node]\nruntime_dir = "r"\n{rest}\n' for x in ("", "\u2028\x85")
+    )
+    assert config_errors(tmp_path, plain) == config_errors(tmp_path, with_separator)
+    (file := tmp_path / "odd.toml").write_text(with_separator)
     assert runtime_dir(file) == tmp_path / "r"
 
 
@@ -408,9 +410,9 @@ def test_invalid_endpoint_is_rejected(text):
 
 def test_installed_package_uses_bundled_default_policy(tmp_path):
     assert default_policy_path(tmp_path / "workers") == tmp_path / "conf" / "routing.py"
-    (within := tmp_path / "workers" / "conf" / "routing.py").parent.mkdir(parents=True)
-    within.touch()
-    assert default_policy_path(tmp_path / "workers") == within
+    (bundled := tmp_path / "workers" / "conf" / "routing.py").parent.mkdir(parents=True)
+    bundled.touch()
+    assert default_policy_path(tmp_path / "workers") == bundled
 
 
 def test_shipped_config_matches_defaults():
@@ -435,7 +437,7 @@ def test_the_shipped_file_names_every_setting():
 
 
 @pytest.mark.parametrize(
-    ("text", "said", "value"),
+    ("text", "attribute", "value"),
     [
         ("", "distinguishes_domains", False),
         ("[auth]\nuse_domain = true", "distinguishes_domains", True),
@@ -465,8 +467,8 @@ def test_the_shipped_file_names_every_setting():
         ("[auth]\nenabled = true", "needs_storage_process", True),
     ],
 )
-def test_derived_settings(tmp_path, text, said, value):
-    assert getattr(load_config_text(tmp_path, text), said) == value
+def test_derived_settings(tmp_path, text, attribute, value):
+    assert getattr(load_config_text(tmp_path, text), attribute) == value
 
 
 @pytest.mark.parametrize(
@@ -480,19 +482,19 @@ def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
     with pytest.raises(ConfigError) as caught:
         load_config(file)
-    (mistake,) = caught.value.errors
+    (error,) = caught.value.errors
     expected = f"needs the package aiohttp: {sys.executable} -m pip install 'sipherd[lookups]'"
-    assert f":2: {text.splitlines()[0]} {expected}" in mistake
+    assert f":2: {text.splitlines()[0]} {expected}" in error
 
 
 def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
     text = "[push]\ngoogle_account = '/dev/null'"
-    for there, said in (
+    for installed, expected in (
         ({"aiohttp"}, '2: [push] google_account "/dev/null" needs the packages httpx2 and PyJWT'),
         ({"httpx2", "jwt"}, "1: [push] needs the package aiohttp"),
     ):
-        monkeypatch.setattr(extras, "find_spec", dict.fromkeys(there, True).get)
-        assert [each.startswith(said) for each in config_errors(tmp_path, text)] == [True]
+        monkeypatch.setattr(extras, "find_spec", dict.fromkeys(installed, True).get)
+        assert [each.startswith(expected) for each in config_errors(tmp_path, text)] == [True]
 
 
 def test_listener_with_advertised_address():
@@ -511,14 +513,14 @@ def test_media_relays_and_gateways_accept_common_notations(tmp_path):
         '"0==192.0.2.9"]'
     )
     text = f"[media]\nrtpengine = {written}\n"
-    engines = (
+    relays = (
         *("192.0.2.7:2223", "192.0.2.8:2224=1000"),
         *("2147483647 == [2001:db8::7]:2223", "192.0.2.9:2223"),
     )
     gateway = """uri = ' "<192.0.2.1>"', our_name = "SBC.Office1:5061", aor = "SIPS:a@b\""""
     gateway += ", contact_params = ' ;a '"
     config = load_config_text(tmp_path, f"{text}[gateways.a.members]\nnorth = {{ {gateway} }}\n")
-    assert config.media.rtpengine == engines
+    assert config.media.rtpengine == relays
     north = config.gateways["a"].members["north"]
     assert (north.uri, north.our_name) == ("sip:192.0.2.1", "sbc.office1:5061")
     assert (north.aor, north.contact_params) == ("SIPS:a@b", ";a")
@@ -565,8 +567,8 @@ def test_changing_tag_name_or_address_requires_restart():
 def test_adding_or_removing_address_requires_restart(section, name, values):
     both = [Config.model_validate({section: {name: value} if value else {}}) for value in values]
     for old, new in (both, both[::-1]):
-        (said,) = restart_required_errors(restart_only_settings(old), new)
-        assert said.startswith(f"[{section}] {name} cannot be changed while the server is running")
+        (error,) = restart_required_errors(restart_only_settings(old), new)
+        assert error.startswith(f"[{section}] {name} cannot be changed while the server is running")
 
 
 def test_sql_urls_exclude_key_value_store(tmp_path):

@@ -41,12 +41,12 @@ def test_sqlite_paths_are_relative_to_config_directory(tmp_path):
 )
 def test_postgresql_url_means_the_same_as_for_libpq(tmp_path, url):
     parsed = make_url(parse_database_url(url, tmp_path))
-    _, ours = parsed.get_dialect()().create_connect_args(parsed)
+    _, connect_args = parsed.get_dialect()().create_connect_args(parsed)
 
     def significant(options):
         return {name: str(value) for name, value in options.items() if str(value).strip(",")}
 
-    assert significant(ours) == significant(conninfo_to_dict(url))
+    assert significant(connect_args) == significant(conninfo_to_dict(url))
 
 
 def test_certificate_paths_are_relative_to_config_directory(tmp_path):
@@ -64,9 +64,9 @@ def test_certificate_paths_are_relative_to_config_directory(tmp_path):
 def test_url_may_come_from_file_or_environment(tmp_path, monkeypatch):
     (tmp_path / "secret").write_text("mysql://u:p@h/db\n")
     monkeypatch.setenv("SIPHERD_DB", "mysql://u:p@h/db\n")
-    for place in ("file:secret", "env:SIPHERD_DB"):
-        assert resolve_secret(place, tmp_path) == "mysql://u:p@h/db"
-        assert parse_database_url(place, tmp_path) == "mysql+mysqldb://u:p@h/db"
+    for reference in ("file:secret", "env:SIPHERD_DB"):
+        assert resolve_secret(reference, tmp_path) == "mysql://u:p@h/db"
+        assert parse_database_url(reference, tmp_path) == "mysql+mysqldb://u:p@h/db"
     (tmp_path / "secret").write_text("Zürich", encoding="latin-1")
     with pytest.raises(ValueError, match="secret, which cannot be read"):
         resolve_secret("file:secret", tmp_path)
@@ -106,9 +106,9 @@ def test_invalid_url_error_hides_password(tmp_path, url):
     file.write_text(f'[storage]\nurls = ["{url}"]\n')
     with pytest.raises(ConfigError) as caught:
         load_config(file)
-    for mistake in caught.value.errors:
-        assert "[storage] urls" in mistake
-        assert "s3cret@" not in mistake
+    for error in caught.value.errors:
+        assert "[storage] urls" in error
+        assert "s3cret@" not in error
 
 
 def test_redis_url_stores_registrations_only(tmp_path):
@@ -135,7 +135,7 @@ def test_sql_password_may_contain_url_delimiters(tmp_path, password):
 
 
 @pytest.mark.parametrize(
-    ("url", "said"),
+    ("url", "explanation"),
     [
         ("mysql://u:s3@cret@h/db", "has an @ in its password: write %40"),
         ("mysql://u:s3/cret@h", 'must name a host and a database: "mysql://user:'),
@@ -149,6 +149,6 @@ def test_sql_password_may_contain_url_delimiters(tmp_path, password):
         ("redis://:s3?cret@h/0", "in its password: write %3F"),
     ],
 )
-def test_malformed_credentials_are_explained(tmp_path, url, said):
-    with pytest.raises(ValueError, match=said):
+def test_malformed_credentials_are_explained(tmp_path, url, explanation):
+    with pytest.raises(ValueError, match=explanation):
         parse_database_url(url, tmp_path)

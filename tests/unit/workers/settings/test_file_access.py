@@ -40,20 +40,22 @@ def test_files_unreadable_by_server_user_are_reported(directory, capsys):
     config, group, groups = load_config(file), os.getegid(), os.getgroups()
     assert unreadable_file_warnings(config) == []
     script.chmod(0o640)
-    told = f"{script} cannot be read by nobody, the owner of {directory}"
+    warning = f"{script} cannot be read by nobody, the owner of {directory}"
     check(file)
-    assert capsys.readouterr().out == f"{file}: no errors.\n{file}: {told}.\n"
-    assert unreadable_file_warnings(config) == [told]
+    assert capsys.readouterr().out == f"{file}: no errors.\n{file}: {warning}.\n"
+    assert unreadable_file_warnings(config) == [warning]
     os.setgroups([0])
     try:
-        assert unreadable_file_warnings(config) == [told], (
+        assert unreadable_file_warnings(config) == [warning], (
             "root's groups do not apply to the server user"
         )
         assert os.getgroups() == [0]
     finally:
         os.setgroups(groups)
     os.chown(directory, NOBODY, 0)
-    assert unreadable_file_warnings(config) == [told], "the directory's owner counts, not its group"
+    assert unreadable_file_warnings(config) == [warning], (
+        "the directory's owner counts, not its group"
+    )
     os.chown(directory, 61_234, 0)
     assert unreadable_file_warnings(config) == [], "no warning for a UID without a user name"
     assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), (
@@ -71,9 +73,9 @@ def test_every_configured_file_is_checked_for_readability(directory):
     tls = {"certificate": certificate, "key": key, "more": [{"certificate": more}]}
     tls |= {"client_ca": trunks, "server_ca": carriers}
     push = {"apple_key": apple, "google_account": google}
-    given = {"node": {"runtime_dir": directory}, "routing": {"script": script}, "tls": tls}
-    given["cluster"] = {"key_file": node}
-    config = Config.model_validate({"path": file, "push": push, **given})
+    settings = {"node": {"runtime_dir": directory}, "routing": {"script": script}, "tls": tls}
+    settings["cluster"] = {"key_file": node}
+    config = Config.model_validate({"path": file, "push": push, **settings})
     assert [each.partition(" ")[0] for each in unreadable_file_warnings(config)] == [
         *map(str, files)
     ]
@@ -83,15 +85,15 @@ def test_every_configured_file_is_checked_for_readability(directory):
 
 def test_music_file_must_exist_when_media_relay_is_local(directory):
     file, music = directory.parent / "s.toml", directory.parent / "waiting.wav"
-    told = []
-    for engine in ("192.0.2.7", '192.0.2.7", "1 == 127.0.0.1:2223=2'):
-        file.write_text(f'[media]\nrtpengine = ["{engine}"]\nmusic = "{music}"\n')
-        told.append(list(missing_hold_music_warnings(load_config(file))))
-    assert told == [[], [f"[media] music: {music} does not exist on this host"]]
+    warnings = []
+    for relay in ("192.0.2.7", '192.0.2.7", "1 == 127.0.0.1:2223=2'):
+        file.write_text(f'[media]\nrtpengine = ["{relay}"]\nmusic = "{music}"\n')
+        warnings.append(list(missing_hold_music_warnings(load_config(file))))
+    assert warnings == [[], [f"[media] music: {music} does not exist on this host"]]
     music.touch()
     assert list(missing_hold_music_warnings(load_config(file))) == []
-    for odd in ("", "x" * 300):  # other problems are left for the media relay to report
-        file.write_text(f'[media]\nrtpengine = ["127.0.0.1"]\nmusic = "{odd}"')
+    for invalid_path in ("", "x" * 300):  # other problems are left for the media relay to report
+        file.write_text(f'[media]\nrtpengine = ["127.0.0.1"]\nmusic = "{invalid_path}"')
         assert list(missing_hold_music_warnings(load_config(file))) == []
 
 

@@ -124,13 +124,15 @@ NON_DEFAULT_SETTINGS: dict[str, dict[str, Any]] = {
 @pytest.fixture
 def config(config: Config) -> Config:
     """Return a configuration in which every value of `NON_DEFAULT_SETTINGS` differs from its default."""
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    given = Config.model_validate({**kept, **NON_DEFAULT_SETTINGS})
-    usual = Config()
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    changed = Config.model_validate({**sections, **NON_DEFAULT_SETTINGS})
+    defaults = Config()
     for section, values in NON_DEFAULT_SETTINGS.items():
         for name in values:
-            assert getattr(getattr(given, section), name) != getattr(getattr(usual, section), name)
-    return given
+            assert getattr(getattr(changed, section), name) != getattr(
+                getattr(defaults, section), name
+            )
+    return changed
 
 
 def test_ratelimit_settings_reach_pipes_table(config, child):
@@ -200,8 +202,8 @@ def test_worker_uses_one_clock_for_all_versions(child, tmp_path_factory):
 
 
 def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child):
-    said = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
-    for name, value in said.items():
+    section = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
+    for name, value in section.items():
         child.config = with_setting(child.config, "dialog", name, value)
     names = create_dialog_tracker(child, HybridClock()).store.profiles.has_value_by_profile
     assert (names[b"customer"], names[b"all"]) == (True, False)
@@ -224,15 +226,15 @@ def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
         )
         assert ratelimit.admit_request("own", None, None, 1.0)
         assert ratelimit.admit_request("usual", None, None, 1.0)
-    shown = [pipe[:3] for pipe in pipe_view.list_pipes(pipes, 1_000)]
-    assert shown == [(b"own", ALGORITHM_SLOT_BASED_TAILDROP, 2), (b"usual", ALGORITHM_RED, 3)]
+    listed = [pipe[:3] for pipe in pipe_view.list_pipes(pipes, 1_000)]
+    assert listed == [(b"own", ALGORITHM_SLOT_BASED_TAILDROP, 2), (b"usual", ALGORITHM_RED, 3)]
 
 
 def test_timeouts_and_transaction_limit_reach_worker():
     worker: Any = SimpleNamespace(transaction_layer=SimpleNamespace())
     limits = {"timer_c_seconds": 99, "transactions": 77}
-    given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
-    apply_worker_limits(Config.model_validate(given), worker)
+    settings = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
+    apply_worker_limits(Config.model_validate(settings), worker)
     assert (worker.dns_failover_timeout_s, worker.timer_c_s, worker.transaction_layer.capacity) == (
         7.5,
         99,
@@ -241,14 +243,16 @@ def test_timeouts_and_transaction_limit_reach_worker():
 
 
 def test_auth_settings_reach_authentication_rules(config):
-    said = {
+    section = {
         "algorithms": ["SHA-512-256", "SHA-256", "MD5"],
         "realm": "voice",
         "qop": "auth-int",
         "use_domain": False,
     }
     switched = {"calculate_ha1": True, "check_uri": False, "allow_rfc2069": True}
-    given = Config.model_validate({"auth": said | switched, "node": {"domains": ["a.test", "b"]}})
+    auth_config = Config.model_validate(
+        {"auth": section | switched, "node": {"domains": ["a.test", "b"]}}
+    )
     expected = AuthenticationRules(
         algorithms=(SHA_512_256, SHA_256, MD5),
         realm=b"voice",
@@ -259,9 +263,9 @@ def test_auth_settings_reach_authentication_rules(config):
         check_uri=False,
         allow_rfc2069=True,
     )
-    found = build_auth_rules(given, b"192.0.2.1")
-    for name in ("default_realm", *said, *switched):
-        assert getattr(found, name) == getattr(expected, name), name
+    rules = build_auth_rules(auth_config, b"192.0.2.1")
+    for name in ("default_realm", *section, *switched):
+        assert getattr(rules, name) == getattr(expected, name), name
     assert build_auth_rules(Config(), b"192.0.2.1").default_realm == b"192.0.2.1"
 
 
@@ -296,12 +300,12 @@ def test_home_nodes_are_mapped_to_site_addresses(config, child, node, own):
     homes = {"10.0.0.10": [1, 2], "10.1.0.10:5060": [3]}
     peers = {number: f"tcp://127.0.0.{number}" for number in {1, 2, 3} - {node}}
     cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
-    ours = {**config.node.model_dump(), "id": node}
-    child.config = Config.model_validate({"node": ours, "cluster": cluster})
-    found: Any = build_home_node_router(child, None)  # type: ignore[arg-type]
-    assert found.own_address == own
-    assert found.peer_addresses[3] == b"10.1.0.10:5060"
-    assert (2 in found.peer_addresses) == (node == 9)
+    node_section = {**config.node.model_dump(), "id": node}
+    child.config = Config.model_validate({"node": node_section, "cluster": cluster})
+    router: Any = build_home_node_router(child, None)  # type: ignore[arg-type]
+    assert router.own_address == own
+    assert router.peer_addresses[3] == b"10.1.0.10:5060"
+    assert (2 in router.peer_addresses) == (node == 9)
 
 
 def test_rows_omit_default_domain_without_use_domain(config, child):
@@ -350,8 +354,8 @@ def test_greeter_uses_configured_origins_and_proxies(config):
 def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     peer = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "insecure": True}
     cluster = {**peer, "max_clock_lead_seconds": 7, "tags": {"vip": "backup"}}
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    config = Config.model_validate({**kept, "cluster": cluster})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    config = Config.model_validate({**sections, "cluster": cluster})
     tables = open_shared_tables(config, log)
     assert tables.cluster is not None
     for page in (tables.cluster, inherit_cluster_state(tables.cluster.arena, config)):
@@ -366,22 +370,22 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
 def test_clean_shutdown_marks_every_table_clean(config, log):
     for _ in range(2):
         tables = open_shared_tables(config, log)
-        lasting = [
+        persistent = [
             *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
             *(tables.query_cache, tables.stored_requests, *tables.script_tables.values()),
         ]
-        found = [each.crash_recovery_result for each in lasting]
+        results = [each.crash_recovery_result for each in persistent]
         tables.close(clean=True)
-    assert len(found) == 7
-    assert all(each is not None and each.was_clean and each.same_boot for each in found)
+    assert len(results) == 7
+    assert all(each is not None and each.was_clean and each.same_boot for each in results)
 
 
 def test_each_list_has_a_page_to_itself(child):
     lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
-    places = [child.tables.access_tables.locate_shared_table_copy(each) for each in lists]
-    for number, (page, place) in zip(lists, places, strict=True):
-        page.publish_rows(place, [[b"%d" % number]])
-    assert [page.read_rows(place)[1] for page, place in places] == [
+    locations = [child.tables.access_tables.locate_shared_table_copy(each) for each in lists]
+    for number, (page, index) in zip(lists, locations, strict=True):
+        page.publish_rows(index, [[b"%d" % number]])
+    assert [page.read_rows(index)[1] for page, index in locations] == [
         [[b"%d" % each]] for each in lists
     ]
 
@@ -412,13 +416,15 @@ def test_no_two_workers_make_the_same_nonce(config, child):
     ],
 )
 def test_auth_table_files_are_recreated_when_settings_change(config, log, changed, seen):
-    found, other = [], with_setting(config, *changed)
+    results, other = [], with_setting(config, *changed)
     for settings in (config, config, other, other):
         tables = open_shared_tables(settings, log)
-        found.append((seen(tables.access_tables), tables.access_tables.nonces.occupied_slot_count))
+        results.append(
+            (seen(tables.access_tables), tables.access_tables.nonces.occupied_slot_count)
+        )
         tables.access_tables.nonces.record_use(1, 1 << 41, 1, 0, 1)
         tables.close(clean=True)
-    values, in_use = zip(*found, strict=True)
+    values, in_use = zip(*results, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
     assert in_use == (0, 1, changed[0] == "storage", 1), (
         "the cache survives, so no password is queried twice"
@@ -435,35 +441,35 @@ def test_write_through_wait_uses_configured_limits(child):
 
 
 def test_streams_process_uses_configured_connection_limits(config):
-    bounds = build_stream_limits(config)
+    limits = build_stream_limits(config)
     assert (
-        bounds.max_connections,
-        bounds.max_connections_per_source,
-        bounds.max_pending_handshakes,
+        limits.max_connections,
+        limits.max_connections_per_source,
+        limits.max_pending_handshakes,
     ) == (20, 3, 7)
     assert (
-        bounds.max_unsent_bytes,
-        bounds.registered_idle_timeout_s,
-        bounds.ringing_call_idle_timeout_s,
+        limits.max_unsent_bytes,
+        limits.registered_idle_timeout_s,
+        limits.ringing_call_idle_timeout_s,
     ) == (
         70_000,
         9_060.0,
         532.0,
     )
     exempt = {
-        host: bounds.is_source_exempt(parse_source_key(host))
+        host: limits.is_source_exempt(parse_source_key(host))
         for host in ("192.0.2.9", "198.51.100.7", "198.51.100.8")
     }
     assert [*exempt.values()] == [True, True, False]
     many = config.streams.model_copy(update={"connections": 1 << 40})
-    bounds = build_stream_limits(config.model_copy(update={"streams": many}))
-    assert bounds.max_connections == max_connections_by_rlimit(), "capped by the descriptor limit"
+    limits = build_stream_limits(config.model_copy(update={"streams": many}))
+    assert limits.max_connections == max_connections_by_rlimit(), "capped by the descriptor limit"
 
 
 def test_admission_enforces_per_source_limit_and_bans(config):
     admission = ConnectionAdmission(build_stream_limits(config))
-    stranger, trusted = parse_source_key("203.0.113.1"), parse_source_key("192.0.2.9")
-    assert [admission.try_admit(stranger) for _ in range(4)] == [True, True, True, False]
+    other_source, trusted = parse_source_key("203.0.113.1"), parse_source_key("192.0.2.9")
+    assert [admission.try_admit(other_source) for _ in range(4)] == [True, True, True, False]
     assert all(admission.try_admit(trusted) for _ in range(4))
     admission.banned_sources = frozenset({trusted})
     assert not admission.try_admit(trusted)
@@ -475,17 +481,17 @@ def test_admission_enforces_per_source_limit_and_bans(config):
 
 def test_child_counts_and_grace_periods_follow_settings():
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}
-    given: dict[str, Any] = {name: {"enabled": True} for name in ("auth", "dialog", "lookups")}
-    given |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
-    given["workers"] = {"udp": 3, "grace_seconds": 7}
-    specs = build_child_specs(Config(**given))
-    found = {spec.role: (spec.count, spec.shutdown_grace_s) for spec in specs}
+    settings: dict[str, Any] = {name: {"enabled": True} for name in ("auth", "dialog", "lookups")}
+    settings |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
+    settings["workers"] = {"udp": 3, "grace_seconds": 7}
+    specs = build_child_specs(Config(**settings))
+    actual = {spec.role: (spec.count, spec.shutdown_grace_s) for spec in specs}
     assert [spec.role for spec in specs if spec.starts_before_workers] == ["storage"]
     assert [spec.role for spec in specs if spec.reads_sip_udp_sockets] == ["udp worker"]
     assert [spec.role for spec in specs if spec.upgrade_grace_s == 30] == ["control"]
     always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
     expected = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
-    assert found == always | expected | {"streams": (2, 7)}
+    assert actual == always | expected | {"streams": (2, 7)}
     assert {spec.role for spec in build_child_specs(Config())} == always.keys()
     assert (
         build_child_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role
@@ -503,19 +509,19 @@ def test_log_settings_reach_log_output(tmp_path):
 
 
 def test_anycast_nodes_identify_themselves(config, child):
-    def said() -> list[bool]:
+    def identification() -> list[bool]:
         worker: Any = SimpleNamespace(internal_message_handlers={}, dialog_tracker=None)
         nonces, calls = create_nonces(child, child.config.auth), dialog_rules_from_config(child)
         worker.identity = build_server_identity(child)
         in_via = b";node=7;" in worker.identity.via_prefixes[0]
         siblings = setup_anycast_router(child, worker)
-        tells = (
+        notifies_peers = (
             siblings is not None
             and worker.send_to_anycast_peers == siblings.broadcast_message_to_peers
         )
-        return [in_via, nonces.node == 7, calls.anycast, tells]
+        return [in_via, nonces.node == 7, calls.anycast, notifies_peers]
 
     child.listeners = [address("192.0.2.5:5060")]
-    assert not any(said())
+    assert not any(identification())
     child.config = with_setting(config, "cluster", "anycast", True)
-    assert all(said())
+    assert all(identification())

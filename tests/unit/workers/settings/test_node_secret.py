@@ -32,5 +32,5 @@ def test_check_warns_about_a_guessable_secret(tmp_path, capsys, secret, warning)
 
 def test_every_secret_in_the_manual_and_the_examples_is_known_as_published():
     files = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("conf/**/*.toml")]
-    shown = {secret for file in files for secret in NODE_SECRET.findall(file.read_text())}
-    assert shown == set(PUBLIC_EXAMPLE_SECRETS[:2])
+    published = {secret for file in files for secret in NODE_SECRET.findall(file.read_text())}
+    assert published == set(PUBLIC_EXAMPLE_SECRETS[:2])

@@ -58,8 +58,8 @@ SAFE = {
 def test_only_unchecked_relays_are_reported(name, tmp_path):
     body = textwrap.indent((OPEN | SAFE)[name], "    ")
     (script := tmp_path / "policy.py").write_text(f"{FUNCTIONS}async def on_request(r):\n{body}\n")
-    found = find_open_relays(ScriptAnalysis(load_policy(script), script))
-    assert len(found) == (name in OPEN)
+    reported = find_open_relays(ScriptAnalysis(load_policy(script), script))
+    assert len(reported) == (name in OPEN)
 
 
 def test_check_prints_the_warning_with_file_and_line(tmp_path, capsys):

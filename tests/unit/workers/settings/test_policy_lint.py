@@ -28,8 +28,8 @@ def write_policy(directory: Path, text: str) -> Path:
 
 def lint_findings(file: Path, config: Config | None = None, warnings: bool = False) -> list[str]:
     code = compile_script(file)
-    found = lint_script(code, run_script(code, file), file, config, warnings)
-    return [each.removeprefix(f"{file}:") for each in found]
+    findings = lint_script(code, run_script(code, file), file, config, warnings)
+    return [each.removeprefix(f"{file}:") for each in findings]
 
 
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
@@ -44,7 +44,7 @@ PERIODIC_POLICY = "from proxy.routing.server import every\n" + "\n".join(
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("def on_request(request): pass", "has no `async def on_request(request)`"),
         ("on_reply = 5", "on_reply is not a function"),
@@ -60,20 +60,20 @@ PERIODIC_POLICY = "from proxy.routing.server import every\n" + "\n".join(
         (PERIODIC_POLICY, ""),
     ],
 )
-def test_unusable_policy_is_rejected(text, told, tmp_path):
+def test_unusable_policy_is_rejected(text, expected, tmp_path):
     file = write_policy(tmp_path, f"async def on_request(request): pass\n{text}\n")
-    if not told:
+    if not expected:
         assert len(load_policy(file).periodic_tasks) == MAX_PERIODIC_JOBS
         assert "sipherd_routing" not in sys.modules, (
             "sys.modules would keep a replaced policy alive"
         )
         return
-    with pytest.raises(ConfigError, match=re.escape(told)):
+    with pytest.raises(ConfigError, match=re.escape(expected)):
         load_policy(file)
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (
             "async def on_request(request):\n    requst.relay()",
@@ -98,9 +98,9 @@ def test_unusable_policy_is_rejected(text, told, tmp_path):
         ),
     ],
 )
-def test_errors_that_would_fail_first_call_are_reported(text, told, tmp_path):
+def test_errors_that_would_fail_first_call_are_reported(text, expected, tmp_path):
     file = write_policy(tmp_path, text + "\n")
-    assert lint_findings(file) == told
+    assert lint_findings(file) == expected
 
 
 @pytest.mark.compiled
@@ -200,8 +200,8 @@ async def on_request(request):
 )
 def test_missing_await_is_reported(text, name, tmp_path):
     file = write_policy(tmp_path, f"{HELPERS}    {text}\n")
-    (told,) = lint_findings(file)
-    assert told.partition(": ")[2] == f"{name}() is never awaited: write `await {name}(...)`."
+    (finding,) = lint_findings(file)
+    assert finding.partition(": ")[2] == f"{name}() is never awaited: write `await {name}(...)`."
     with pytest.raises(ConfigError, match="is never awaited"):
         refuse(file)
 
@@ -350,10 +350,10 @@ def test_imported_modules_are_linted(tmp_path, monkeypatch):
         "    await house_rules.is_full(request)\n"
     )
     try:
-        told = lint_findings(file, Config(), warnings=True)
+        findings = lint_findings(file, Config(), warnings=True)
     finally:
         del sys.modules["house_rules"], sys.modules["house_limits"]
-    assert told == [
+    assert findings == [
         f"{deeper}:2: `save` gets too many positional arguments.",
         f"{deeper}:2: `save` is not awaitable: remove `await`.",
         f"{deeper}:2: count(): [metrics] counters does not list x.",
@@ -376,14 +376,16 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             f"    async def knows(self, user):\n        user.{call}()\n",
             encoding="utf-8-sig",
         )
-    file = write_policy(tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n")
+    file = write_policy(
+        tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n"
+    )
     try:
-        told, script = lint_findings(file, Config()), load_policy(file)
+        findings, script = lint_findings(file, Config()), load_policy(file)
     finally:
         for name in names:
             del sys.modules[name]
     nobody = "self.knows() is never awaited: write `await self.knows(...)`."
-    assert told == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
+    assert findings == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
     assert (script.uses_topology_hiding, script.uses_transfers, script.may_rewrite_from_header) == (
         True,
         True,
@@ -392,7 +394,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (
             "request.relay(timeout=3, silenc=3)",
@@ -478,7 +480,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
         ("if request.must_authenticate:\n        await request.authorize()", ""),
     ],
 )
-def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path):
+def test_calls_that_do_not_match_configuration_are_reported(text, expected, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
     file.write_text(
         f"ROW = 'SELECT 1 WHERE :user = 1'\nasync def on_request(request):\n    {text}\n"
@@ -491,7 +493,7 @@ def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path
         '["sqlite:///x.db"]\n'
         '[gateways.lines]\ntable = "registrant"\n[metrics]\ncounters = ["late"]\n'
     )
-    assert lint_findings(file, load_config(settings)) == ([f"3: {told}"] if told else [])
+    assert lint_findings(file, load_config(settings)) == ([f"3: {expected}"] if expected else [])
 
 
 def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
@@ -534,14 +536,16 @@ def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monk
     """The SDP of both legs is stored only if the policy can transfer calls, in any module."""
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    known = dict.fromkeys(("transfer", "park", "on_hang_up"), (True, False, False))
-    known |= dict.fromkeys(("hide", "stand_between"), (False, True, False))
-    known |= {"change_from": (False, False, True), "relay": (False, False, False)}
-    for name, expected in known.items():
+    features_by_call = dict.fromkeys(("transfer", "park", "on_hang_up"), (True, False, False))
+    features_by_call |= dict.fromkeys(("hide", "stand_between"), (False, True, False))
+    features_by_call |= {"change_from": (False, False, True), "relay": (False, False, False)}
+    for name, expected in features_by_call.items():
         text = f"from proxy.routing.request import Request\n{other.format(name)}"
         (tmp_path / "own_rules.py").write_text(text)
         text = "import own_rules" if is_imported else text
-        script = load_policy(write_policy(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
+        script = load_policy(
+            write_policy(tmp_path, f"{text}\nasync def on_request(request): pass\n")
+        )
         sys.modules.pop("own_rules", None)
         assert (
             script.uses_transfers,
@@ -569,8 +573,8 @@ def test_features_enabled_indirectly_are_accepted(tmp_path):
     file = write_policy(
         tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')"
     )
-    given = {"flood": {"wrong_passwords": 5}, "webhook": {"url": "http://h"}}
-    assert lint_findings(file, Config.model_validate(given)) == []
+    settings = {"flood": {"wrong_passwords": 5}, "webhook": {"url": "http://h"}}
+    assert lint_findings(file, Config.model_validate(settings)) == []
 
 
 def test_periodic_tasks_are_linted(tmp_path):
@@ -601,8 +605,8 @@ def test_periodic_tasks_are_linted(tmp_path):
         "15: every(): [cluster] tags does not list c.",
         "18: a server has no attribute `qq`.",
     ]
-    alone, _, _ = settings.read_text().partition("[cluster]")
-    settings.write_text(alone)
+    standalone, _, _ = settings.read_text().partition("[cluster]")
+    settings.write_text(standalone)
     assert not any("vips" in each for each in lint_findings(file, load_config(settings)))
 
 
@@ -642,14 +646,14 @@ def test_reload_rejects_new_lint_errors_but_accepts_running_policy(tmp_path):
     script.write_text("async def on_request(request):\n    nothing\n")
     with pytest.raises(ConfigError, match=r"policy.py:2: nothing is not defined"):
         load_config_revision(config, serving)
-    for test, said in (
+    for test, error in (
         ("def self_test():\n    assert 100 in ()\n", "AssertionError"),
         ("async def self_test():\n    assert 100 in ()\n", "AssertionError"),
         ("import asyncio\nasync def self_test():\n    await asyncio.sleep(0)\n", ".*it awaits"),
         ("def self_test():\n    raise SystemExit(0)\n", "SystemExit"),
     ):
         script.write_text(f"async def on_request(request):\n    pass\n{test}")
-        with pytest.raises(ConfigError, match=f"self_test of the routing script failed: {said}"):
+        with pytest.raises(ConfigError, match=f"self_test of the routing script failed: {error}"):
             load_config_revision(config, serving)
     script.write_text("async def on_request(request):\n    pass\nasync def self_test(): pass\n")
     assert load_config_revision(config, serving).config == config
@@ -679,7 +683,7 @@ async def on_request(request):
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("request.uri.usr", "`request.uri` has no attribute `usr`: perhaps you mean user."),
         (
@@ -717,13 +721,13 @@ async def on_request(request):
         ),
     ],
 )
-def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
+def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_path):
     file = write_policy(tmp_path, f"{BELOW}    {text}\n")
-    assert lint_findings(file) == [f"9: {told}"]
+    assert lint_findings(file) == [f"9: {expected}"]
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         (
             'request.uri.user == "100"',
@@ -827,9 +831,9 @@ def test_unknown_attributes_of_request_parts_are_reported(text, told, tmp_path):
         ),
     ],
 )
-def test_legal_but_suspicious_code_gives_warning(text, told, tmp_path):
+def test_legal_but_suspicious_code_gives_warning(text, expected, tmp_path):
     file = write_policy(tmp_path, f"{BELOW}    {text}\n")
-    assert lint_findings(file, warnings=True) == [f"9: {told}"]
+    assert lint_findings(file, warnings=True) == [f"9: {expected}"]
     assert lint_findings(file) == [], "a warning does not block a reload"
 
 
@@ -840,8 +844,8 @@ def test_blocking_call_in_helper_function_gives_warning(tmp_path):
         "def prepare():\n    time.sleep(0.001)\nprepare()\n"
         "async def on_request(request):\n    wait_for(request)\n",
     )
-    (told,) = lint_findings(file, warnings=True)
-    assert told.startswith("3: time.sleep() blocks all calls of this worker: ")
+    (warning,) = lint_findings(file, warnings=True)
+    assert warning.startswith("3: time.sleep() blocks all calls of this worker: ")
 
 
 def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
@@ -911,15 +915,15 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
         "async def on_request(r):\n    r.anchor_media(caller='a')\n    r.park('701')\n"
     )
     settings = '[storage]\nurls = ["sqlite:///x.db"]\n[dialog]\nenabled = true\n'
-    told = []
-    engine, music = 'rtpengine = ["192.0.2.7"]\n', 'music = "/music.wav"\n'
-    for media in ("", music, engine, engine + music, f'table = "rtpengine"\n{music}'):
+    warnings = []
+    relay, music = 'rtpengine = ["192.0.2.7"]\n', 'music = "/music.wav"\n'
+    for media in ("", music, relay, relay + music, f'table = "rtpengine"\n{music}'):
         file.write_text(f"{settings}[media]\n{media}")
         policy = run_script(compile_script(script), script)
-        told.append(list(script_config_warnings(policy, script, load_config(file))))
+        warnings.append(list(script_config_warnings(policy, script, load_config(file))))
     without = "park() without [media] {}: parked callers hear silence"
     straight = "anchor_media() without [media] rtpengine: media flows directly between endpoints"
-    assert told == [
+    assert warnings == [
         [without.format("rtpengine and music"), straight],
         [without.format("rtpengine"), straight],
         [without.format("music")],

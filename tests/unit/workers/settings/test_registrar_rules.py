@@ -54,16 +54,16 @@ def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("given", "replicated"),
+    ("settings", "replicated"),
     [
         ({}, False),
         ({"storage": {"mode": "single-instance-sql-write-through"}}, True),
         ({"cluster": {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}}, True),
     ],
 )
-def test_tombstones_are_kept_when_bindings_are_shared(given, replicated):
+def test_tombstones_are_kept_when_bindings_are_shared(settings, replicated):
     tags = {"location": {"sharing_tag": "vip"}, "dialog": {"sharing_tag": "other"}}
-    config = Config.model_validate({"node": {"id": 9}, **given, **tags})
+    config = Config.model_validate({"node": {"id": 9}, **settings, **tags})
     options = registrar_options(config)
     others = {"use_domain": False, "tag": b"vip", "node": 9, "push": None}
     assert options == dict(config.registrar) | others | {"replicated": replicated}

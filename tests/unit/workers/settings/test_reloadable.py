@@ -120,31 +120,33 @@ SECTIONS = {section for section, _, _ in APPLIED_BY_WORKER}
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    given = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    given |= {name: {"enabled": True} for name in ("auth", "dialog", "flood")}
-    return Config.model_validate({**given, "push": {"url": "http://192.0.2.9/"}})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    sections |= {name: {"enabled": True} for name in ("auth", "dialog", "flood")}
+    return Config.model_validate({**sections, "push": {"url": "http://192.0.2.9/"}})
 
 
 def test_every_reloadable_setting_is_covered():
-    known = {(section, name) for section, name, _ in APPLIED_BY_WORKER} | TESTED_ELSEWHERE.keys()
+    covered = {(section, name) for section, name, _ in APPLIED_BY_WORKER} | TESTED_ELSEWHERE.keys()
     live = {(section, name) for section in SECTIONS for name in RELOADABLE_SETTINGS[section]}
-    assert live == known
+    assert live == covered
 
 
 @pytest.mark.parametrize(
-    ("changed", "seen"), APPLIED_BY_WORKER.items(), ids=[f"{where}-{name}" for where, name, _ in APPLIED_BY_WORKER]
+    ("changed", "seen"),
+    APPLIED_BY_WORKER.items(),
+    ids=[f"{where}-{name}" for where, name, _ in APPLIED_BY_WORKER],
 )
 def test_worker_applies_reloaded_setting(changed, seen, child, config, tmp_path):
     section, name, value = changed
-    look, expected = seen
+    read_value, expected = seen
     (tmp_path / "world").mkdir()
-    here = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
-    child.listeners = here.listeners
-    found = []
+    node = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
+    child.listeners = node.listeners
+    results = []
     for child.config in (config, with_setting(config, section, name, value)):
-        WorkerConfigRevision(child, here.script).apply(here.worker, IDLE_LOOP)
-        found.append(look(here.worker))
-    assert found[1] == expected != found[0]
+        WorkerConfigRevision(child, node.script).apply(node.worker, IDLE_LOOP)
+        results.append(read_value(node.worker))
+    assert results[1] == expected != results[0]
 
 
 def test_worker_enables_features_that_reloaded_policy_uses(child, config, tmp_path):
@@ -154,21 +156,21 @@ def on_reply(reply): pass
 async def find_password(user, domain): return None
 """
     (tmp_path / "world").mkdir()
-    here = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
-    child.listeners, found = here.listeners, []
-    for act in ("request.hide()", "request.park()", "request.relay()"):
+    node = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
+    child.listeners, results = node.listeners, []
+    for statement in ("request.hide()", "request.park()", "request.relay()"):
         file = tmp_path / "policy.py"
-        file.write_text(text.format(act))
-        script, worker = load_policy(file), here.worker
+        file.write_text(text.format(statement))
+        script, worker = load_policy(file), node.worker
         WorkerConfigRevision(child, script).apply(worker, IDLE_LOOP)
         assert (worker.on_reply, worker.features[PolicyServices].find_password) == (
             script.on_reply,
             script.find_password,
         )
-        found.append(
+        results.append(
             (
                 worker.features[TopologyHiding].used_by_policy,
                 worker.features[CallTracker].stores_sdp,
             )
         )
-    assert found == [(True, False), (False, True), (False, False)]
+    assert results == [(True, False), (False, True), (False, False)]

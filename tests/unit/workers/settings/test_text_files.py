@@ -43,11 +43,11 @@ r = 1
 
 
 def test_finds_the_line_of_each_key_and_is_not_fooled_by_text_in_values():
-    found = " ".join(f"{'.'.join(path)}:{line}" for path, line in find_key_lines(TEXT).items())
+    actual = " ".join(f"{'.'.join(path)}:{line}" for path, line in find_key_lines(TEXT).items())
     first = "top:1 a:2 a.x:3 a.quoted key:4 a.y.z:5 a.long:9 list:13 list.0:13 list.0.n:14"
     last = "list.1:18 list.1.n:19 list.1.sub:20 list.1.sub.0:20 list.1.sub.0.k:21"
     third = "list.2:22 list.2.p:23 list.2.r:27"
-    assert found == f"{first} b.c:15 b.c.o:16 b.c.q:17 {last} {third}"
+    assert actual == f"{first} b.c:15 b.c.o:16 b.c.q:17 {last} {third}"
 
 
 def test_unknown_key_falls_back_to_enclosing_key():

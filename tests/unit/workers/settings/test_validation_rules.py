@@ -31,9 +31,9 @@ VIP = 'tags = { vip = "backup" }'
 CALLS = "[dialog]\nenabled = true\n"
 
 
-def redis(place: str) -> str:
-    """Return a [storage] section with a Redis URL that points at `place`."""
-    return REDIS.replace("//h", f"//{place}")
+def redis(address: str) -> str:
+    """Return a [storage] section with a Redis URL that points at `address`."""
+    return REDIS.replace("//h", f"//{address}")
 
 
 def media_relay(address: str) -> str:
@@ -258,11 +258,11 @@ RULES = [
 # fmt: on
 
 
-@pytest.mark.parametrize(("text", "words", "right"), RULES, ids=[words for _, words, _ in RULES])
-def test_rule_rejects_invalid_and_accepts_valid_config(tmp_path, text, words, right):
-    (found,) = config_errors(tmp_path, text)
-    assert words in found
-    assert not found.endswith("."), "the message has no full stop, because one is added later"
+@pytest.mark.parametrize(("text", "message", "right"), RULES, ids=[words for _, words, _ in RULES])
+def test_rule_rejects_invalid_and_accepts_valid_config(tmp_path, text, message, right):
+    (error,) = config_errors(tmp_path, text)
+    assert message in error
+    assert not error.endswith("."), "the message has no full stop, because one is added later"
     load_config_text(tmp_path, right)
 
 
@@ -285,8 +285,8 @@ def test_names_allow_letters_digits_and_some_punctuation(text, longest, signs):
         return True
 
     assert [is_taken("a" * length) for length in (0, 1, longest, longest + 1)] == [0, 1, 1, 0]
-    taken = {sign for sign in map(chr, range(32, 256)) if is_taken(f"a{sign}")}
-    assert taken == {*ascii_letters, *digits, *signs}
+    accepted = {character for character in map(chr, range(32, 256)) if is_taken(f"a{character}")}
+    assert accepted == {*ascii_letters, *digits, *signs}
 
 
 def test_domain_labels_begin_and_end_with_letter_or_digit():

@@ -224,22 +224,22 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
     database = Database("sqlite://", RecordingLog())  # type: ignore[arg-type]
     database.run_in_transaction(lambda each: each.execution_options(skip_user_error_events=True))
     install_statement_counters(counters, database.engine)
-    asked = ("SELECT 1", "SELECT 1 FROM nowhere")
+    statements = ("SELECT 1", "SELECT 1 FROM nowhere")
     for timeout_s in (60.0, -1.0):
         monkeypatch.setattr(database_module, "SLOW_QUERY_S", timeout_s)
-        assert database.fetch_rows(text(asked[0])) == [(1,)]
+        assert database.fetch_rows(text(statements[0])) == [(1,)]
         with pytest.raises(SqlStatementRejected):
-            database.fetch_rows(text(asked[1]))
+            database.fetch_rows(text(statements[1]))
     assert counters.get(SQL_TOTAL_QUERIES) == 8, "each statement follows a BEGIN"
     assert counters.get(SQL_SLOW_QUERIES) == 4
-    away = Database("sqlite:////nowhere/a.db", RecordingLog())  # type: ignore[arg-type]
-    install_statement_counters(counters, away.engine)
-    assert away.probe() == "unable to open database file"
+    unreachable = Database("sqlite:////nowhere/a.db", RecordingLog())  # type: ignore[arg-type]
+    install_statement_counters(counters, unreachable.engine)
+    assert unreachable.probe() == "unable to open database file"
     database.close()
 
 
 @pytest.mark.parametrize(
-    ("errors", "asks", "tries", "repeated", "outcome"),
+    ("errors", "is_query", "tries", "repeated", "outcome"),
     [
         ([DEADLOCK], False, 2, 1, None),
         ([DEADLOCK] * 9, False, 5, 4, DatabaseUnavailable),
@@ -249,7 +249,7 @@ def test_slow_and_failing_statements_are_counted(monkeypatch):
         ([QUERY_INTERRUPTED], True, 1, 0, StatementTimeout),
     ],
 )
-def test_transient_errors_are_retried(errors, asks, tries, repeated, outcome):
+def test_transient_errors_are_retried(errors, is_query, tries, repeated, outcome):
     database, done = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
     assert database.fetch_rows(text("SELECT 1")) == [(1,)]
 
@@ -260,10 +260,10 @@ def test_transient_errors_are_retried(errors, asks, tries, repeated, outcome):
         return 7
 
     if outcome is None:
-        assert database.run_in_transaction(work, asks) == 7
+        assert database.run_in_transaction(work, is_query) == 7
     else:
         with pytest.raises(outcome):
-            database.run_in_transaction(work, asks)
+            database.run_in_transaction(work, is_query)
     assert (len(done), database.conflict_retry_count) == (tries, repeated)
     assert bool(database.breaker.consecutive_failure_count) == (outcome is DatabaseUnavailable)
     database.close()
@@ -350,7 +350,7 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("kind", "more", "given"),
+    ("kind", "more", "expected"),
     [
         ("mysql+mysqldb", "", {"connect_timeout": 2, "read_timeout": 4, "charset": "utf8mb4"}),
         (
@@ -366,36 +366,36 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
         ),
     ],
 )
-def test_url_may_override_timeouts(monkeypatch, kind, more, given):
+def test_url_may_override_timeouts(monkeypatch, kind, more, expected):
     longer = {"timeout_s": 7} if more else {}  # as `sipherd db` sets it
-    engine, found = make_engine(make_url(f"{kind}://127.0.0.1/x?{more}"), **longer), {}
+    engine, connect_args = make_engine(make_url(f"{kind}://127.0.0.1/x?{more}"), **longer), {}
 
-    def connect(*_: Any, **how: Any) -> None:
-        found.update(how or _[-1])
+    def connect(*_: Any, **options: Any) -> None:
+        connect_args.update(options or _[-1])
         raise ConnectionError  # never actually connect
 
-    def connect_mortal(made: type[TimeoutConnection], **how: Any) -> None:
-        connect(**how, timeout_s=made.timeout_s)
+    def connect_mortal(arguments: type[TimeoutConnection], **options: Any) -> None:
+        connect(**options, timeout_s=arguments.timeout_s)
 
     monkeypatch.setattr(TimeoutConnection, "connect", classmethod(connect_mortal))
     event.listen(engine, "do_connect", connect)
     with pytest.raises(ConnectionError):
         engine.connect()
-    assert given.items() <= found.items()
+    assert expected.items() <= connect_args.items()
     # PostgreSQL would reject the one option, and pgbouncer would lose the other
     if "postgresql" in kind:
-        assert ("read_timeout" in found, found["prepare_threshold"]) == (False, None)
-        begun: list[str] = []
-        engine.dispatch.begin(SimpleNamespace(exec_driver_sql=begun.append))
-        assert f"SET LOCAL statement_timeout = {given['timeout_s']:.0f}000;" in begun[0]
+        assert ("read_timeout" in connect_args, connect_args["prepare_threshold"]) == (False, None)
+        statements: list[str] = []
+        engine.dispatch.begin(SimpleNamespace(exec_driver_sql=statements.append))
+        assert f"SET LOCAL statement_timeout = {expected['timeout_s']:.0f}000;" in statements[0]
     else:
-        assert found["write_timeout"] == longer.get("timeout_s", 4)
+        assert connect_args["write_timeout"] == longer.get("timeout_s", 4)
 
 
 def test_postgresql_timeouts_are_set_in_each_transaction():
-    engine, told = make_engine(make_url("postgresql+psycopg://h/x"), is_read_only=True), []
-    engine.dispatch.begin(SimpleNamespace(exec_driver_sql=told.append))
-    assert told[0].split("; SET LOCAL ") == [
+    engine, statements = make_engine(make_url("postgresql+psycopg://h/x"), is_read_only=True), []
+    engine.dispatch.begin(SimpleNamespace(exec_driver_sql=statements.append))
+    assert statements[0].split("; SET LOCAL ") == [
         "SET TRANSACTION READ ONLY",
         "statement_timeout = 4000",
         "lock_timeout = 1000",
@@ -412,11 +412,13 @@ def test_postgresql_timeouts_are_set_in_each_transaction():
     ],
 )
 def test_query_timeout_uses_syntax_of_each_server(url, seconds, limit):
-    database, told = Database(url, RecordingLog()), []  # type: ignore[arg-type]
-    connection: Any = SimpleNamespace(dialect=database.engine.dialect, exec_driver_sql=told.append)
+    database, statements = Database(url, RecordingLog()), []  # type: ignore[arg-type]
+    connection: Any = SimpleNamespace(
+        dialect=database.engine.dialect, exec_driver_sql=statements.append
+    )
     connection.connection = SimpleNamespace(driver_connection=None)
     database.set_query_limits(connection, seconds, 7)
-    assert told == [f"SET {limit}"]
+    assert statements == [f"SET {limit}"]
 
 
 @pytest.mark.parametrize(
@@ -428,17 +430,17 @@ def test_query_timeout_uses_syntax_of_each_server(url, seconds, limit):
     ],
 )
 def test_mysql_session_gets_lock_timeouts_or_read_only_mode(server, reading, setting):
-    engine, told = make_engine(make_url("mysql://h/x"), reading), []
-    cursor = nullcontext(SimpleNamespace(execute=told.append))
-    *_, ours = engine.pool.dispatch.connect
-    ours(SimpleNamespace(get_server_info=lambda: server, cursor=lambda: cursor), None)
-    assert told == [f"SET SESSION {setting}"]
+    engine, statements = make_engine(make_url("mysql://h/x"), reading), []
+    cursor = nullcontext(SimpleNamespace(execute=statements.append))
+    *_, on_connect = engine.pool.dispatch.connect
+    on_connect(SimpleNamespace(get_server_info=lambda: server, cursor=lambda: cursor), None)
+    assert statements == [f"SET SESSION {setting}"]
 
 
 @pytest.mark.parametrize(
-    ("ends", "words"), [(False, "no response within 0.01 s"), (True, "closed")]
+    ("ends", "message"), [(False, "no response within 0.01 s"), (True, "closed")]
 )
-def test_unresponsive_postgresql_connection_is_closed(ends, words):
+def test_unresponsive_postgresql_connection_is_closed(ends, message):
     def let_in() -> None:
         peers.append(listener.accept()[0])
         # AuthenticationOk, ReadyForQuery
@@ -452,7 +454,7 @@ def test_unresponsive_postgresql_connection_is_closed(ends, words):
     connection.timeout_s = 60.0 if ends else 0.01
     if ends:
         peers[0].shutdown(socket.SHUT_WR)
-    with peers[0], pytest.raises(psycopg.OperationalError, match=words):
+    with peers[0], pytest.raises(psycopg.OperationalError, match=message):
         connection.execute("SELECT 1")
     assert connection.closed, "a late result would be taken for that of the next query"
 

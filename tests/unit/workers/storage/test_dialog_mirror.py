@@ -88,49 +88,51 @@ def versions(mirror: DialogSqlMirror) -> list[int]:
 
 def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     table, now = mirror.table, int(time.time())
-    damaged, theirs, ended = call(), call(80_000, 2, node=9), call(0, 3)
+    damaged, remote, ended = call(), call(80_000, 2, node=9), call(0, 3)
     ended.state = DialogState.DELETED
     store(mirror, damaged, b"x")
     mirror.queue_changed_keys([damaged.key]), mirror.flush()
-    insert(mirror, damaged), insert(mirror, theirs), insert(mirror, ended)
+    insert(mirror, damaged), insert(mirror, remote), insert(mirror, ended)
     assert (mirror.reconcile_with_database(), table.count, table.gauge_total) == (
         2,
         2,
         2 * dialog_gauge_increment(UP),
     )
-    assert table.expires_at(theirs.key) == now + 600
+    assert table.expires_at(remote.key) == now + 600
     assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]
-    hashes = {table.hash_key(dialog_record.key) for dialog_record in (damaged, theirs)}
+    hashes = {table.hash_key(dialog_record.key) for dialog_record in (damaged, remote)}
     assert {*mirror.profile_table.list_dialog_hashes(b"all\0")} == hashes
 
 
 @pytest.mark.parametrize(
-    ("basis", "ours", "later", "counts"),
+    ("basis", "changed_at", "later", "counts"),
     [(-200, -150, 0, True), (-50, -50, 0, True), (-50, -50, 1, False), (-200, -50, 0, False)],
 )
-def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, ours, later, counts):
-    known = call(ours, node=9)
-    known.version += later
-    store(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
+def test_opensips_change_wins_unless_dialog_changed_since_start(
+    mirror, basis, changed_at, later, counts
+):
+    stored = call(changed_at, node=9)
+    stored.version += later
+    store(mirror, stored), insert(mirror, call(basis, node=9), timeout=stored.timeout_at + 7)
     assert mirror.reconcile_with_database() == counts
-    dialog_record = decode(known.key, mirror.table.read_with_commit_stamp(known.key)[0])
-    assert (dialog_record.timeout_at - known.timeout_at, dialog_record.node) == (
+    dialog_record = decode(stored.key, mirror.table.read_with_commit_stamp(stored.key)[0])
+    assert (dialog_record.timeout_at - stored.timeout_at, dialog_record.node) == (
         7 if counts else 0,
         9,
     )
 
 
 def test_dialog_has_exactly_one_row_that_matches_table(mirror):
-    store(mirror, known := call(-9))
-    insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.reconcile_with_database()
-    assert versions(mirror) == [known.version]
+    store(mirror, stored := call(-9))
+    insert(mirror, stored), insert(mirror, stored, dlg_id=1), mirror.reconcile_with_database()
+    assert versions(mirror) == [stored.version]
     execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), rescan(mirror)
-    assert versions(mirror) == [known.version], "an outdated row is replaced"
-    store(mirror, known := call(-30)), mirror.queue_changed_keys([known.key])
-    assert versions(mirror) == [known.version], "the clock was ahead"
-    store(mirror, known := call(-25)), mirror.queue_changed_keys([known.key])
+    assert versions(mirror) == [stored.version], "an outdated row is replaced"
+    store(mirror, stored := call(-30)), mirror.queue_changed_keys([stored.key])
+    assert versions(mirror) == [stored.version], "the clock was ahead"
+    store(mirror, stored := call(-25)), mirror.queue_changed_keys([stored.key])
     mirror.record_version_at_last_shutdown = record_version_for_time(int(time.time()))
-    assert versions(mirror) == [known.version], (
+    assert versions(mirror) == [stored.version], (
         "its row exists, so it did not end during the downtime"
     )
 
@@ -140,8 +142,8 @@ def test_rows_are_rewritten_once_on_request(mirror):
     for number in (2, 3):
         insert(mirror, call(90_000, number))  # written with a wrong clock
     written = []
-    for is_asked in (False, True, False):
-        mirror.needs_full_table_rewrite |= is_asked
+    for is_requested in (False, True, False):
+        mirror.needs_full_table_rewrite |= is_requested
         mirror.reconcile_with_database(), mirror.flush()
         written.append(mirror.counters.get(ids.STORAGE_ROWS_WRITTEN))
     assert (written, versions(mirror)) == ([0, 1, 1], [call().version])
@@ -159,8 +161,8 @@ def test_locked_dialog_is_logged_and_its_row_kept(mirror, lines):
 
 
 def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
-    judge = "WHEN NEW.callee_contact LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
-    execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {judge}")
+    trigger = "WHEN NEW.callee_contact LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
+    execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {trigger}")
     spoken = call()
     spoken.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_at_ms=1)]
     store(mirror, spoken), mirror.reconcile_with_database()
@@ -170,7 +172,7 @@ def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
 def test_unusable_table_is_logged_once_per_outage(mirror, lines):
     for second in (1, 2):
         mirror.reconcile_with_database(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
-        store(mirror, known := call(second)), mirror.queue_changed_keys([known.key])
+        store(mirror, stored := call(second)), mirror.queue_changed_keys([stored.key])
         for step in (mirror.flush, mirror.reconcile_with_database):
             with pytest.raises(DatabaseUnavailable):
                 step()
@@ -179,19 +181,20 @@ def test_unusable_table_is_logged_once_per_outage(mirror, lines):
 
 
 def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
-    store(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
+    store(mirror, stored := call(50)), insert(mirror, stored, timeout=stored.timeout_at + 7)
     mirror.reconcile_with_database()
     assert (
-        decode(known.key, mirror.table.read_with_commit_stamp(known.key)[0]).version > known.version
+        decode(stored.key, mirror.table.read_with_commit_stamp(stored.key)[0]).version
+        > stored.version
     )
 
 
 def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
     mark_no_records_lost_since(mirror.table, time.time() - 50)
-    ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
-    theirs.owner_node = 7
+    ended, earlier, remote, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
+    remote.owner_node = 7
     store(mirror, damaged, b"x")
-    for dialog_record in (ended, earlier, theirs, damaged):
+    for dialog_record in (ended, earlier, remote, damaged):
         dialog_record.created_ms = no_records_lost_since_ms(mirror.table) - (
             dialog_record is earlier
         )
@@ -207,11 +210,11 @@ def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
 
 
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
-    table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
+    table, (ended, locked), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
     mirror.record_version_at_last_shutdown = later.version
-    store(mirror, held), table.lock_stripe(table.hash_key(held.key) & table.lock_stripe_mask)
-    assert mirror.compute_row_changes(held.key, encode(held)) is None
-    table.arena.unlock(table.stripe_lock_offset(table.hash_key(held.key)))
+    store(mirror, locked), table.lock_stripe(table.hash_key(locked.key) & table.lock_stripe_mask)
+    assert mirror.compute_row_changes(locked.key, encode(locked)) is None
+    table.arena.unlock(table.stripe_lock_offset(table.hash_key(locked.key)))
     # changed concurrently
     store(mirror, later), mirror.compute_row_changes(later.key, encode(call(-1, 3)))
     store(mirror, ended), mirror.queue_all_records()

@@ -57,17 +57,17 @@ ROWS = (
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    return Config.model_validate({**kept, "gateways": {"routes": {"table": "dr_gateways"}}})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    return Config.model_validate({**sections, "gateways": {"routes": {"table": "dr_gateways"}}})
 
 
 @pytest.fixture
 def database(child: Any, tmp_path: Path) -> Database:
     url = f"sqlite:///{tmp_path}/rows.db"
     (tmp_path / "rows.db").write_bytes(empty_database())
-    made = Database(url, child.log)
-    insert(made, *ROWS)
-    return made
+    instance = Database(url, child.log)
+    insert(instance, *ROWS)
+    return instance
 
 
 def insert(database: Database, *rows: str) -> None:
@@ -77,9 +77,9 @@ def insert(database: Database, *rows: str) -> None:
 
 def with_gateway_sets(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
     """Return a copy of `child` as it would be after a reload with these gateway sets."""
-    made = copy(child)
-    made.config = child.config.model_copy(update={"gateways": gateways})
-    return made
+    context = copy(child)
+    context.config = child.config.model_copy(update={"gateways": gateways})
+    return context
 
 
 def wait_for(tables: GatewayTableLoader) -> None:
@@ -120,11 +120,11 @@ def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     assert len(successor._open_route_snapshots) == 1, (
         "kept for processes that have not opened it yet"
     )
-    began = time.monotonic()
+    started_at = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
     assert child.tables.gateways.snapshot_generation == last, "there is no database"
     before = successor._thread
-    successor.start_load_if_due(began + LOAD_RETRY_DELAY_S - 0.1)
+    successor.start_load_if_due(started_at + LOAD_RETRY_DELAY_S - 0.1)
     assert successor._thread is before, "the retry waits for its delay"
     assert before.daemon, "a hung database does not delay the process's exit"
     successor._databases = [database]
@@ -149,8 +149,10 @@ def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
 
 def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_path, lines):
     """There is no failover if the tables are missing: that is logged for the operator to fix."""
-    other, none = (Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b"))
-    tables, read = GatewayTableLoader(child, [other, database, none]), []
+    other, without_tables = (
+        Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b")
+    )
+    tables, read = GatewayTableLoader(child, [other, database, without_tables]), []
     for is_allowed in (True, False):
         database.breaker.is_enabled = is_allowed
         tables._load(configured_gateway_tables(child.config))
@@ -168,7 +170,7 @@ def test_readers_see_latest_snapshot(child, database):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     child.config = with_gateway_sets(child, {"own": own, **child.config.gateways}).config
     insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
-    source, found = (
+    source, results = (
         GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways),
         [],
     )
@@ -176,11 +178,11 @@ def test_readers_see_latest_snapshot(child, database):
         GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
         assert source.reload_if_changed(child.config.gateways)
         router = build_gateways(source, child.tables.gateways).router
-        found.append(
+        results.append(
             [member.name for member in router.select_gateways("4940", 0, random.random).members]
         )
         insert(database, f"UPDATE dr_rules SET gwlist = 'a,{gateway}' WHERE groupid = '0'")
-    assert (found, router.find_caller_group("bob", "a")) == ([["b"], ["a", "b"]], 2)
+    assert (results, router.find_caller_group("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
 
 def test_reload_waits_limited_time_for_added_tables(child, database):
@@ -204,9 +206,9 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
     assert child.tables.gateways.snapshot_generation == read + 1, "the tables are not read twice"
     other = with_gateway_sets(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
-    began = time.monotonic()
+    started_at = time.monotonic()
     assert tables.prepare_reload(other) is None
-    assert tables._config_reload_deadline >= began + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
+    assert tables._config_reload_deadline >= started_at + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
     tables._config_reload_deadline -= CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
     assert tables.prepare_reload(other) is not None
 
@@ -224,7 +226,7 @@ def test_reload_waits_for_added_media_relay_table(child, database):
 
 
 @pytest.mark.parametrize(
-    ("held", "wanted", "read"),
+    ("before", "after", "read"),
     [  # letters are sets, m is media relays; | is where the reload takes effect
         ("", "", "|"),
         ("am", "am", "am | am"),
@@ -233,29 +235,29 @@ def test_reload_waits_for_added_media_relay_table(child, database):
         ("am", "b", "am abm | b"),
     ],
 )
-def test_tables_read_before_and_after_reload(child, held, wanted, read):
+def test_tables_read_before_and_after_reload(child, before, after, read):
     def with_tables(names: str) -> Any:
         sets = {name: GatewaySetSettings(table="dispatcher") for name in names.strip("m")}
-        made = with_gateway_sets(child, sets)
+        reloaded = with_gateway_sets(child, sets)
         media = child.config.media.model_copy(update={"table": "rtpengine" * ("m" in names)})
-        made.config = made.config.model_copy(update={"media": media})
-        return made
+        reloaded.config = reloaded.config.model_copy(update={"media": media})
+        return reloaded
 
-    def turn() -> None:
+    def finish_load() -> None:
         tables.start_load_if_due(0.0)
         if tables._thread:
             wait_for(tables)
 
-    child.config, coming, seen = with_tables(held).config, with_tables(wanted), []
+    child.config, coming, seen = with_tables(before).config, with_tables(after), []
     tables = GatewayTableLoader(child, [])
     tables._load = lambda each: seen.append(
         "".join(each.gateway_sets) + "m" * each.uses_relay_table
     )
-    turn()
+    finish_load()
     while (commit := tables.prepare_reload(coming)) is None:
-        turn()
+        finish_load()
     child.config = coming.config
-    commit(), seen.append("|"), turn()
+    commit(), seen.append("|"), finish_load()
     assert " ".join(seen) == read
 
 
@@ -279,13 +281,15 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
     own, urls = copy(database), []
     own.url = make_url("mysql://us:secret@127.0.0.1/rows")
 
-    def no_room(*_: object) -> None:
+    def out_of_space(*_: object) -> None:
         raise ShmError("no room")
 
     monkeypatch.setattr(
         gateway_tables, "Database", lambda url, _, is_read_only: urls.append(url) or database
     )
-    monkeypatch.setattr(gateway_tables, "RouteTable", SimpleNamespace(create_table_file=no_room))
+    monkeypatch.setattr(
+        gateway_tables, "RouteTable", SimpleNamespace(create_table_file=out_of_space)
+    )
     GatewayTableLoader(child, [own])._load(configured_gateway_tables(child.config))
     assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
     assert 'cannot load gateways reason="no room"' in lines[-1]
@@ -309,15 +313,19 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     )
     url = f"sqlite:///{tmp_path}/rows.db"
     *addresses, plan, second, socket, carrier = describe_invalid_rows(url, child.config)
-    named = [each.partition(" is ignored: ")[0] for each in (*addresses, second)]
-    assert named == ["address 2", "address 3", "address 4", "dialplan 2"]
+    ignored = [each.partition(" is ignored: ")[0] for each in (*addresses, second)]
+    assert ignored == ["address 2", "address 3", "address 4", "dialplan 2"]
     assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is not in [listen] udp"
     assert plan.startswith("dialplan 1 is ignored: '(' is not a valid Python regular expression")
     assert carrier == "dr_carriers 2: gwlist refers to unknown gone"
     own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
     monkeypatch.setattr(gateway_rows, "MAX_GATEWAYS", 5)  # x, y, two carriers, a
-    found = describe_invalid_rows(url, with_gateway_sets(child, {**child.config.gateways, "own": own}).config)
-    assert found[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
+    reported = describe_invalid_rows(
+        url, with_gateway_sets(child, {**child.config.gateways, "own": own}).config
+    )
+    assert (
+        reported[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
+    )
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
     insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
@@ -356,17 +364,17 @@ def test_media_relay_table_is_read_without_gateways(child, database):
     assert source.reload_if_changed({})
     assert source.table_data["engines"] == ["192.0.2.8:2223=2"]
     insert(database, "UPDATE rtpengine SET socket = ''")
-    said = describe_invalid_rows(str(database.url), child.config)
-    assert said == ["rtpengine 1 is ignored: socket lists no media relay"]
+    reported = describe_invalid_rows(str(database.url), child.config)
+    assert reported == ["rtpengine 1 is ignored: socket lists no media relay"]
 
 
 def test_dr_number_routing_shows_matching_rule(child, database):
-    commands, began = CommandRegistry(child), int(time.time())
+    commands, started_at = CommandRegistry(child), int(time.time())
     GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
 
     def gets(*params: object) -> object:
-        found = commands.call("dr_number_routing", [*params])
-        return found if isinstance(found, str) else (found["Matched Prefix"], found["GW List"])
+        result = commands.call("dr_number_routing", [*params])
+        return result if isinstance(result, str) else (result["Matched Prefix"], result["GW List"])
 
     assert commands.call("dr_reload_status", {})["Date"]
     assert gets("4940") == ("49", [{"GATEWAY": "b"}]), "the default group"
@@ -381,14 +389,14 @@ def test_dr_number_routing_shows_matching_rule(child, database):
     source.reload_if_changed(child.config.gateways)
     router = build_gateways(source, child.tables.gateways).router
     assert router is not None
-    assert began <= source.table_data["read_at"] <= time.time()
+    assert started_at <= source.table_data["read_at"] <= time.time()
     assert len(router.select_gateways("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
     assert not router.select_gateways("4930", 2, random.random), "workers see the change at once"
     child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0)
-    known = GatewayStateStore(child.tables.destinations, 7, HybridClock())
+    states = GatewayStateStore(child.tables.destinations, 7, HybridClock())
     # as a peer does when the change is replicated
-    sync_gateway_disabled_flags(source, child.tables.gateways, known)
+    sync_gateway_disabled_flags(source, child.tables.gateways, states)
     assert not router.select_gateways("4930", 2, random.random)
     assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
     assert commands.call("dr_gw_status", ["a"])["State"] == "Active", (
@@ -406,14 +414,14 @@ def test_rule_applies_only_within_its_time_recurrence(child, database):
         " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
     )
     GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
-    timekeeper, found = GatewayHealthMonitor(child), []
+    timekeeper, results = GatewayHealthMonitor(child), []
     assert CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match", (
         "the rule matches until the timekeeper has checked the time"
     )
     for day in (1, 2):
         timekeeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
-        found.append(CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match")
-    assert found == [True, False]
+        results.append(CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match")
+    assert results == [True, False]
 
 
 def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
@@ -431,8 +439,8 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     load_synchronously(tables, monkeypatch)
     assert commands.call("ds_reload", {}) == "OK"
     (first, _) = commands.call("ds_list", ["full"])["PARTITIONS"][0]["SETS"]
-    shown = [(each["URI"], each["priority"]) for each in first["Destinations"]]
-    assert (first["id"], shown) == (1, [("sip:192.0.2.4", 5), ("sip:192.0.2.3", 0)])
+    listed = [(each["URI"], each["priority"]) for each in first["Destinations"]]
+    assert (first["id"], listed) == (1, [("sip:192.0.2.4", 5), ("sip:192.0.2.3", 0)])
     assert commands.call("ds_set_state", ["i", "default:1", "sip:192.0.2.4"]) == "OK"
     (first, _) = commands.call("ds_list", {})["PARTITIONS"][0]["SETS"]
     assert {each["URI"]: each["state"] for each in first["Destinations"]} == {
@@ -440,7 +448,7 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
         "sip:192.0.2.4": "Inactive",
     }
 
-    def most() -> dict[str, int]:
+    def capacities() -> dict[str, int]:
         (balanced,) = commands.call("lb_list", {})["Destinations"]
         return {each["name"]: each["max"] for each in balanced["Resources"]}
 
@@ -448,11 +456,11 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     source.reload_if_changed(child.config.gateways)
     build_gateways(source, child.tables.gateways)  # a worker has loaded them too
     assert [each["id"] for each in commands.call("lb_list", {})["Destinations"]] == [1]
-    assert most() == {"pstn": 3, "conf": 2}
+    assert capacities() == {"pstn": 3, "conf": 2}
     assert commands.call("lb_resize", ["1", "conf", "0"]) == "OK"
-    assert most() == {"pstn": 3, "conf": 0}
+    assert capacities() == {"pstn": 3, "conf": 0}
     assert commands.call("lb_reload", {}) == "OK"
-    assert most() == {"pstn": 3, "conf": 2}
+    assert capacities() == {"pstn": 3, "conf": 2}
 
 
 def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatch):
@@ -463,8 +471,8 @@ def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatc
     load_synchronously(tables, monkeypatch)
 
     def states() -> list[str]:
-        found = [each["State"] for each in commands.call("dr_gw_status", {})["Gateways"]]
-        return [*found, commands.call("dr_carrier_status", ["cheap"])["Enabled"]]
+        results = [each["State"] for each in commands.call("dr_gw_status", {})["Gateways"]]
+        return [*results, commands.call("dr_carrier_status", ["cheap"])["Enabled"]]
 
     assert commands.call("dr_reload", {}) == "OK"
     assert states() == ["Active", "Active", "Active", "yes"]

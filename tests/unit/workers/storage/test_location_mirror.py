@@ -201,14 +201,14 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
 @pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
 def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor, ahead_s, left):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
-    gone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
-    gone.version = record_version_for_time(int(time.time()) + ahead_s)
+    tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
+    tombstone.version = record_version_for_time(int(time.time()) + ahead_s)
     mirror.database.run_in_transaction(
-        lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
+        lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
     mirror.poll_remote_changes()
-    there = [each.contact.decode() for each in stored(child) if not each.flags & TOMBSTONE_FLAG]
-    assert there == left
+    remaining = [each.contact.decode() for each in stored(child) if not each.flags & TOMBSTONE_FLAG]
+    assert remaining == left
 
 
 def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
@@ -216,10 +216,10 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
     commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1")])
     write(mirror)
     mirror.start_rescan()
-    gone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
-    gone.version = record_version_for_time(NOW + 2)
+    tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
+    tombstone.version = record_version_for_time(NOW + 2)
     mirror.database.run_in_transaction(
-        lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
+        lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
     execute(mirror, "DELETE FROM location")
     while mirror.continue_rescan():
@@ -229,11 +229,13 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
 
 
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
-    there, gone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
-    there.version = gone.version = record_version_for_time(NOW - 9)
+    live, tombstone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
+    live.version = tombstone.version = record_version_for_time(NOW - 9)
     mirror.record_version_at_last_shutdown = record_version_for_time(NOW)
-    assert mirror.compute_row_changes(AOR, encode([there])) is None, "it expires at the same moment"
-    commit_bindings(child.tables.location, AOR, 0, [there, gone, changed_at(0, phone(b"sip:since@h"))])
+    assert mirror.compute_row_changes(AOR, encode([live])) is None, "it expires at the same moment"
+    commit_bindings(
+        child.tables.location, AOR, 0, [live, tombstone, changed_at(0, phone(b"sip:since@h"))]
+    )
     assert write(mirror) == ["sip:since@h"]
     assert [each.flags for each in stored(child)] == [TOMBSTONE_FLAG, 0]
 
@@ -243,9 +245,9 @@ def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirro
     other.reconcile_with_database()
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1), phone(b"sip:b@h1", 2)])
     assert write(mirror) == ["sip:a@h1", "sip:b@h1"]
-    gone = make_binding_tombstone(phone(b"sip:a@h2", 1), NOW, 8)
-    gone.version = record_version_for_time(NOW + 2)
-    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [gone])
+    tombstone = make_binding_tombstone(phone(b"sip:a@h2", 1), NOW, 8)
+    tombstone.version = record_version_for_time(NOW + 2)
+    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [tombstone])
     assert write(other) == ["sip:b@h1"]
 
 
@@ -274,17 +276,17 @@ def test_removals_are_recorded_on_retry_after_deadlock(mirror, editor):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     write(mirror)
     assert editor.remove_aor(AOR, NOW * 1_000)
-    notes, lost = [], DBAPIError("", {}, Exception(1213, "a deadlock"))
+    attempts, lost = [], DBAPIError("", {}, Exception(1213, "a deadlock"))
 
-    def lose(*asked: object) -> None:
-        if "INTO sipherd_removed" in str(asked[2]):
-            notes.append(1)
-            if len(notes) == 1:
+    def lose(*arguments: object) -> None:
+        if "INTO sipherd_removed" in str(arguments[2]):
+            attempts.append(1)
+            if len(attempts) == 1:
                 raise lost
 
     event.listen(mirror.database.engine, "before_cursor_execute", lose)
     assert write(mirror) == []
-    assert (len(notes), mirror.tombstone_table.is_usable) == (2, True)
+    assert (len(attempts), mirror.tombstone_table.is_usable) == (2, True)
 
 
 def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
@@ -294,18 +296,18 @@ def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
     child.config = child.config.model_copy(
         update={"push": SimpleNamespace(supported_providers=True, max_expires=30_000)}
     )
-    lasting, began = child.config.max_registration_seconds, int(time.time())
-    mirror.clock.fetch_server_time = lambda _: began
+    retention_s, started_at = child.config.max_registration_seconds, int(time.time())
+    mirror.clock.fetch_server_time = lambda _: started_at
     mirror.tombstone_table.find_or_create()
-    note = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
-    for number, age in enumerate((lasting - 60, lasting + 60)):
-        values = {"id": number, "noted_at": began - age}
-        mirror.database.run_in_transaction(lambda each, values=values: each.execute(note, values))
+    insert = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
+    for number, age in enumerate((retention_s - 60, retention_s + 60)):
+        values = {"id": number, "noted_at": started_at - age}
+        mirror.database.run_in_transaction(lambda each, values=values: each.execute(insert, values))
     mirror.reconcile_with_database()
     assert mirror.database.fetch_rows(text("SELECT id FROM sipherd_removed")) == [(0,)]
     for seconds, left in ((30, [0]), (120, [])):  # old records are purged once a minute
         execute(mirror, "UPDATE sipherd_removed SET noted_at = 1")
-        mirror.clock.fetch_server_time = lambda _, seconds=seconds: began + seconds
+        mirror.clock.fetch_server_time = lambda _, seconds=seconds: started_at + seconds
         mirror.poll_remote_changes()
         assert execute(mirror, "SELECT id FROM sipherd_removed") == left
 
@@ -329,8 +331,8 @@ def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, ch
 
 def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
     """The database rejects non-ASCII characters."""
-    judge = "WHEN NEW.user_agent LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
-    execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON location {judge}")
+    trigger = "WHEN NEW.user_agent LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
+    execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON location {trigger}")
     table, spoken = child.tables.location, phone(b"sip:a@h1")
     spoken.user_agent = "Büro".encode()
     commit_bindings(table, AOR, 0, [spoken])
@@ -343,8 +345,8 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
 
 def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
-    gone = [b"%d" % number for number in range(WRITE_QUEUE_PRUNE_MARGIN_KEYS)]
-    mirror.queue_changed_keys([AOR, *gone])
+    removed = [b"%d" % number for number in range(WRITE_QUEUE_PRUNE_MARGIN_KEYS)]
+    mirror.queue_changed_keys([AOR, *removed])
     assert len(mirror.keys_to_write) == WRITE_QUEUE_PRUNE_MARGIN_KEYS + 1
     # rows that have yet to be deleted
     mirror.db_state_by_key[b"x"] = mirror.db_state_by_key[b"y"] = NO_KNOWN_ROWS
@@ -410,11 +412,11 @@ def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
 
 
 @pytest.mark.parametrize(
-    ("event_", "found"),
+    ("event_", "expected"),
     [("loaded", "abc"), ("removal heard", "bc"), ("removed while we were stopped", "bc")],
 )
 def test_concurrent_register_and_database_change_are_both_kept(
-    mirror, child, editor, monkeypatch, event_, found
+    mirror, child, editor, monkeypatch, event_, expected
 ):
     """A worker changes the record between the mirror's read and its commit."""
     table, name = (
@@ -435,10 +437,10 @@ def test_concurrent_register_and_database_change_are_both_kept(
     if event_ == "loaded":
         table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     elif event_ == "removal heard":
-        gone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
-        gone.version = record_version_for_time(NOW + 2)
+        tombstone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
+        tombstone.version = record_version_for_time(NOW + 2)
         mirror.database.run_in_transaction(
-            lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
+            lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
         )
     else:
         execute(mirror, "DELETE FROM location WHERE contact = 'sip:a@h'")
@@ -448,10 +450,10 @@ def test_concurrent_register_and_database_change_are_both_kept(
         )
     mirror.reconcile_with_database()
     written = write(mirror)
-    there = sorted(
+    remaining = sorted(
         each.contact.decode() for each in stored(child) if not each.flags & TOMBSTONE_FLAG
     )
-    assert there == written == [f"sip:{each}@h" for each in found]
+    assert remaining == written == [f"sip:{each}@h" for each in expected]
 
 
 def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
@@ -466,9 +468,9 @@ def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
     assert "row not loaded table=location key=alice@example.com error=" in lines[-1]
     assert write(other) == ["sip:a@h1"]
     put(mirror, changed_at(0, phone(b"sip:a@h1")))
-    gone = changed_at(1, make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8))
+    tombstone = changed_at(1, make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8))
     mirror.database.run_in_transaction(
-        lambda each: mirror.tombstone_table.write(each, [(AOR, gone)])
+        lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
     table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     mirror.poll_remote_changes()  # a removal must not crash the process either
@@ -481,8 +483,8 @@ def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirro
     mirror = make_mirror() if is_new else mirror
     for _ in range(2):
         mirror.reconcile_with_database() if is_new else mirror.poll_remote_changes()
-    (told,) = (line for line in lines if "cannot share deleted registrations" in line)
-    assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in told
+    (logged,) = (line for line in lines if "cannot share deleted registrations" in line)
+    assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in logged
     assert not mirror.tombstone_table.is_usable
 
 
@@ -504,8 +506,8 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
     events = [(each, "location", "contact_id") for each in ("INSERT", "UPDATE", "DELETE")]
     for change, name, number in (*events, ("INSERT", "sipherd_removed", "id")):
         row = "OLD" if change == "DELETE" else "NEW"
-        note = f"BEGIN INSERT INTO seen VALUES ('{name}', {row}.{number}); END"
-        execute(mirror, f"CREATE TRIGGER {change}_{name} AFTER {change} ON {name} {note}")
+        trigger_body = f"BEGIN INSERT INTO seen VALUES ('{name}', {row}.{number}); END"
+        execute(mirror, f"CREATE TRIGGER {change}_{name} AFTER {change} ON {name} {trigger_body}")
 
     def is_written_whole(binding: Binding) -> bool:
         execute(mirror, "UPDATE location SET user_agent = 'old'")
@@ -518,14 +520,14 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
             assert numbers == sorted(numbers)
         return "old" not in execute(mirror, "SELECT user_agent FROM location")
 
-    found = [is_written_whole(changed_at(second, phone(b"sip:a@h"))) for second in (1, 2, 3)]
+    results = [is_written_whole(changed_at(second, phone(b"sip:a@h"))) for second in (1, 2, 3)]
     execute(mirror, "UPDATE location SET kv_store = NULL WHERE username = 'u1'")
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
-    found += [is_written_whole(changed_at(second, phone(b"sip:a@h"))) for second in (4, 5)]
+    results += [is_written_whole(changed_at(second, phone(b"sip:a@h"))) for second in (4, 5)]
     now += 20
-    found.append(is_written_whole(changed_at(6, phone(b"sip:a@h"))))
-    assert found == [True, False, False, True, True, False]
+    results.append(is_written_whole(changed_at(6, phone(b"sip:a@h"))))
+    assert results == [True, False, False, True, True, False]
     assert is_written_whole(changed_at(7, make_binding_tombstone(phone(b"sip:a@h"), NOW, 7))), (
         "all bindings have been removed"
     )
@@ -538,10 +540,10 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     other.reconcile_with_database()
     for second in (1, 2):
         for key in (AOR, bob):
-            gone = [
+            tombstones = [
                 make_binding_tombstone(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")
             ]
-            put(mirror, *(changed_at(second, each) for each in gone), key=key)
+            put(mirror, *(changed_at(second, each) for each in tombstones), key=key)
         assert sorted(key for key, _ in other.tombstone_table.read_new_tombstones()) == [
             AOR,
             AOR,
@@ -573,19 +575,21 @@ def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
     """Without an index the table is not searched for those rows, because it may be large."""
     if not has_index:
         execute(mirror, "DROP INDEX username_domain_idx")
-    other, key, (gone,) = make_mirror(), user + b"@example.com", wildcard_contact_bindings()
+    other, key, (tombstone,) = make_mirror(), user + b"@example.com", wildcard_contact_bindings()
     other.reconcile_with_database()
     put(mirror, changed_at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
     commit_bindings(
         other.table,
         b"bob@example.com",
         other.table.read_with_commit_stamp(b"bob@example.com")[1],
-        [changed_at(1, make_binding_tombstone(gone, NOW, 8))],
+        [changed_at(1, make_binding_tombstone(tombstone, NOW, 8))],
     )
     other.queue_changed_keys([b"bob@example.com"])
-    put(mirror, changed_at(0, phone(b"sip:before@h")), changed_at(2, phone(b"sip:later@h")), key=key)
+    put(
+        mirror, changed_at(0, phone(b"sip:before@h")), changed_at(2, phone(b"sip:later@h")), key=key
+    )
     put(mirror, changed_at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
-    put(other, changed_at(1, make_binding_tombstone(gone, NOW, 8)), key=key)
+    put(other, changed_at(1, make_binding_tombstone(tombstone, NOW, 8)), key=key)
     left = ["sip:before@h", "sip:bob@h", "sip:later@h", "sip:namesake@h"]
     assert contacts(mirror) == left[2 * has_index :]
 
@@ -596,12 +600,15 @@ def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
     execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.reconcile_with_database()
     put(mirror, changed_at(1, phone(b"sip:a@h")))
     assert execute(mirror, "SELECT attr FROM location") == ["theirs"]
-    put(mirror, *(changed_at(2, each) for each in left)), put(mirror, changed_at(3, phone(b"sip:a@h")))
+    (
+        put(mirror, *(changed_at(2, each) for each in left)),
+        put(mirror, changed_at(3, phone(b"sip:a@h"))),
+    )
     assert execute(mirror, "SELECT attr FROM location") == [None]
 
 
 @pytest.mark.parametrize(
-    ("contact", "ours", "theirs", "then"),
+    ("contact", "local_second", "row_second", "expected"),
     [  # this server started at -100
         (b"sip:a@h", -200, -300, [-100]),
         (b"sip:a@h", -200, -50, [-50]),
@@ -611,19 +618,22 @@ def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
     ],
 )
 def test_opensips_row_is_newer_than_bindings_from_before_start(
-    tokyo, mirror, make_mirror, child, contact, ours, theirs, then
+    tokyo, mirror, make_mirror, child, contact, local_second, row_second, expected
 ):
-    put(mirror, changed_at(theirs, phone(b"sip:a@h")))
-    written = time.strftime("%F %T", time.localtime(NOW + theirs))
+    put(mirror, changed_at(row_second, phone(b"sip:a@h")))
+    written = time.strftime("%F %T", time.localtime(NOW + row_second))
     assert execute(mirror, "SELECT last_modified FROM location") == [written]
     execute(mirror, "UPDATE location SET kv_store = NULL")
     commit_bindings(
-        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [changed_at(ours, phone(contact))]
+        mirror.table,
+        AOR,
+        mirror.table.read_with_commit_stamp(AOR)[1],
+        [changed_at(local_second, phone(contact))],
     )
     child.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
     (started := make_mirror()).reconcile_with_database()
     assert sorted(binding.version for binding in stored(child)) == [
-        record_version_for_time(NOW + n) for n in then
+        record_version_for_time(NOW + n) for n in expected
     ]
     assert (mirror.clock.uses_local_time, started.clock.uses_local_time) == (False, True)
 
@@ -649,13 +659,13 @@ def test_returning_node_recognizes_its_rows_by_id_or_version(
     monkeypatch.setattr(
         "workers.storage.mirror.consume_shutdown_marker", lambda *_: record_version_for_time(NOW)
     )
-    mirror, there = make_mirror(), changed_at(-9, phone(b"sip:a@h"))
-    there.version += 1
-    put(mirror, there)
+    mirror, binding = make_mirror(), changed_at(-9, phone(b"sip:a@h"))
+    binding.version += 1
+    put(mirror, binding)
     execute(mirror, f"UPDATE location SET {change}")
     mirror.reconcile_with_database()
     assert (write(mirror), mirror.table.count) == (["sip:a@h"], 1)
-    put(mirror, there, changed_at(-8, phone(b"sip:b@h")))  # replicated from another node only now
+    put(mirror, binding, changed_at(-8, phone(b"sip:b@h")))  # replicated from another node only now
     assert contacts(mirror) == ["sip:a@h", "sip:b@h"]
 
 
@@ -665,11 +675,11 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
     execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), rescan(mirror)
     assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
     (other := make_mirror()).reconcile_with_database()
-    theirs, ours = changed_at(-2, phone(b"sip:1@h")), changed_at(-1, phone(b"sip:2@h"))
-    theirs.origin = 8
-    put(other, first[0], theirs, first[2])
+    remote, local = changed_at(-2, phone(b"sip:1@h")), changed_at(-1, phone(b"sip:2@h"))
+    remote.origin = 8
+    put(other, first[0], remote, first[2])
     commit_bindings(
-        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], ours]
+        mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], local]
     )
     rescan(mirror)
     assert [(each.origin, each.modified - NOW) for each in stored(child)] == [
@@ -678,7 +688,7 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
         (7, -1),
     ]
     assert sum(
-        f"{ours.version:x}" in each for each in execute(mirror, "SELECT kv_store FROM location")
+        f"{local.version:x}" in each for each in execute(mirror, "SELECT kv_store FROM location")
     )
 
 
@@ -754,8 +764,8 @@ def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
         execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"),
         mirror.reconcile_with_database(),
     )
-    judge = "BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
-    execute(mirror, f"CREATE TRIGGER judge {judge}")
+    trigger = "BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
+    execute(mirror, f"CREATE TRIGGER judge {trigger}")
     put(mirror, *(changed_at(n, phone(name)) for n, name in enumerate(names, 1)))
     assert len(contacts(mirror)) == 3
     piece = WriteBatch()
@@ -792,7 +802,7 @@ def test_database_with_incompatible_location_table_is_unavailable(mirror, change
 
 def test_row_refreshed_by_peer_survives_local_expiry(mirror):
     put(mirror, changed_at(0, phone(b"sip:a@h")))
-    ours, theirs = (f"{record_version_for_time(NOW + second):016x}" for second in (0, 1))
-    execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{ours}', '{theirs}')")
+    local, remote = (f"{record_version_for_time(NOW + second):016x}" for second in (0, 1))
+    execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{local}', '{remote}')")
     put(mirror)
     assert contacts(mirror) == ["sip:a@h"]

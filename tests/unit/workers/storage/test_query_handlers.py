@@ -95,7 +95,7 @@ class RecordingHandler(StorageQueryHandler):
 
 
 @pytest.fixture
-def answerer(child: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
+def handler(child: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
     file = tmp_path / "users.db"
     create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
@@ -104,7 +104,9 @@ def answerer(child: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
             [(f"u{n}", "example.com", f"hash {n}") for n in range(9)]
             + [("u1", "example.net", "another")],
         )
-    noting = RecordingHandler(child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log)))  # type: ignore[arg-type]
+    noting = RecordingHandler(
+        child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log))
+    )  # type: ignore[arg-type]
     noting.results = {}
     return noting
 
@@ -116,35 +118,35 @@ def subscriber_queries(*users: tuple[bytes, bytes | None]) -> list[StorageQuery]
     ]
 
 
-def hashes(answerer: RecordingHandler, number: int) -> list[bytes | None]:
-    status, rows = answerer.results[number]
+def hashes(handler: RecordingHandler, number: int) -> list[bytes | None]:
+    status, rows = handler.results[number]
     assert status == QueryStatus.ANSWERED
     return sorted((row[3] for row in rows), key=str)
 
 
-def test_missing_table_is_logged_once(answerer, lines):
-    with answerer.database_set.database.engine.begin() as connection:
+def test_missing_table_is_logged_once(handler, lines):
+    with handler.database_set.database.engine.begin() as connection:
         for table in ("address", "subscriber", "dialplan"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
     for number in range(6):
         kind = (QueryKind.ADDRESSES, QueryKind.HASHES, QueryKind.DIALPLAN)[number % 3]
-        answerer.handle_query(StorageQuery(kind, 0, number, []))
+        handler.handle_query(StorageQuery(kind, 0, number, []))
     answered = [QueryStatus.FAILED, QueryStatus.ANSWERED, QueryStatus.ANSWERED]
-    assert [answerer.results[number][0] for number in range(6)] == 2 * answered
-    (told,) = [line for line in lines if "query refused" in line]
-    assert "kind=ADDRESSES" in told
-    answerer.database_set.bad = "[]"  # a table that exists but cannot be read
-    answerer.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 9, []))
-    assert answerer.results[9][0] == QueryStatus.FAILED
+    assert [handler.results[number][0] for number in range(6)] == 2 * answered
+    (logged,) = [line for line in lines if "query refused" in line]
+    assert "kind=ADDRESSES" in logged
+    handler.database_set.bad = "[]"  # a table that exists but cannot be read
+    handler.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 9, []))
+    assert handler.results[9][0] == QueryStatus.FAILED
     for number, bad in enumerate(("alice", "", "alice"), 10):
-        answerer.database_set.bad = bad
-        answerer.handle_query(StorageQuery(QueryKind.URIS, 0, number, [b"alice", None]))
+        handler.database_set.bad = bad
+        handler.handle_query(StorageQuery(QueryKind.URIS, 0, number, [b"alice", None]))
     assert sum("kind=URIS error=no" in line for line in lines) == 2, (
         "logged again, because a query succeeded in between"
     )
-    answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 20, []))
-    answerer.database_set.bad = "[]"
-    answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 21, []))
+    handler.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 20, []))
+    handler.database_set.bad = "[]"
+    handler.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 21, []))
     assert sum("kind=ADDRESSES" in line for line in lines) == 2, (
         "logged again for a different error"
     )
@@ -153,12 +155,12 @@ def test_missing_table_is_logged_once(answerer, lines):
 @pytest.mark.parametrize(
     "domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co", b"", b"\xff"]
 )
-def test_domain_is_matched_exactly_without_wildcards(answerer, domain):
-    answerer.handle_subscriber_batch(
+def test_domain_is_matched_exactly_without_wildcards(handler, domain):
+    handler.handle_subscriber_batch(
         subscriber_queries((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com"))
     )
-    answerer.handle_query(StorageQuery(QueryKind.SUBSCRIBER, 0, 3, [b"u1", domain]))
-    assert [hashes(answerer, number) for number in range(4)] == [[], [], [b"hash 3"], []]
+    handler.handle_query(StorageQuery(QueryKind.SUBSCRIBER, 0, 3, [b"u1", domain]))
+    assert [hashes(handler, number) for number in range(4)] == [[], [], [b"hash 3"], []]
 
 
 ROWS = {
@@ -175,7 +177,7 @@ ROWS = {
 
 
 @pytest.mark.parametrize(
-    ("kind", "table", "asked", "left_out"),
+    ("kind", "table", "query_fields", "left_out"),
     [
         (QueryKind.URIS, "uri", [[b"alice", b"A.example"], [b"alice", None]], {"domain"}),
         (QueryKind.ALIASES, "dbaliases", [[], [b"s", b"b"], [b"s", None]], set()),
@@ -185,57 +187,57 @@ ROWS = {
         (QueryKind.NODES, "clusterer", [[]], set()),
     ],
 )
-def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, left_out):
+def test_row_fields_are_returned_in_column_order(handler, kind, table, query_fields, left_out):
     row = ROWS[table]
-    with answerer.database_set.database.engine.begin() as connection:
+    with handler.database_set.database.engine.begin() as connection:
         marks = ", ".join("?" * len(row))
         statement = f"INSERT INTO {table} ({', '.join(row)}) VALUES ({marks})"
         connection.exec_driver_sql(statement, (*row.values(),))
-    told = [str(value).encode() for name, value in row.items() if name not in left_out]
-    nobody = [[b"bob", b"a.example"], [b"alice", b"other.example"]] if asked[0] else []
-    for number, fields in enumerate(asked + nobody):
-        answerer.handle_query(StorageQuery(kind, 0, number, fields))
-        rows = [told] if fields in asked else []
-        assert answerer.results[number] == (QueryStatus.ANSWERED, rows)
-    answerer.handle_query(StorageQuery(kind, 0, 99, [b"alice"]))
-    assert answerer.results[99][0] == QueryStatus.FAILED, "the query lacks a field"
-    answerer.handle_query(StorageQuery(kind, 0, 100, []))
-    assert (answerer.results[100][0] == QueryStatus.ANSWERED) == ([] in asked)
+    expected = [str(value).encode() for name, value in row.items() if name not in left_out]
+    nobody = [[b"bob", b"a.example"], [b"alice", b"other.example"]] if query_fields[0] else []
+    for number, fields in enumerate(query_fields + nobody):
+        handler.handle_query(StorageQuery(kind, 0, number, fields))
+        rows = [expected] if fields in query_fields else []
+        assert handler.results[number] == (QueryStatus.ANSWERED, rows)
+    handler.handle_query(StorageQuery(kind, 0, 99, [b"alice"]))
+    assert handler.results[99][0] == QueryStatus.FAILED, "the query lacks a field"
+    handler.handle_query(StorageQuery(kind, 0, 100, []))
+    assert (handler.results[100][0] == QueryStatus.ANSWERED) == ([] in query_fields)
 
 
-def test_dialplan_rules_are_returned_in_insertion_order(answerer):
-    with answerer.database_set.database.engine.begin() as connection:
+def test_dialplan_rules_are_returned_in_insertion_order(handler):
+    with handler.database_set.database.engine.begin() as connection:
         columns = "dpid, pr, match_op, match_exp"
         connection.exec_driver_sql(
             f"INSERT INTO dialplan ({columns}) VALUES (2,2,0,''), (1,1,0,'')"
         )
-    answerer.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 0, []))
-    assert [row[0] for row in answerer.results[0][1]] == [b"2", b"1"]
+    handler.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 0, []))
+    assert [row[0] for row in handler.results[0][1]] == [b"2", b"1"]
 
 
-def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(answerer):
+def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(handler):
     for number, column in enumerate(("password", "ha1_sha256", "ha1_sha512t256")):
-        with answerer.database_set.database.engine.begin() as connection:
+        with handler.database_set.database.engine.begin() as connection:
             connection.exec_driver_sql(
                 f"UPDATE subscriber SET {column} = 'x' WHERE username = 'u3'"
             )
-        answerer.handle_query(StorageQuery(QueryKind.HASHES, 0, number, []))
-    told = [answerer.results[number][1][0] for number in range(3)]
-    assert told == [[b"False", b"False"], [b"True", b"False"], [b"True", b"True"]]
+        handler.handle_query(StorageQuery(QueryKind.HASHES, 0, number, []))
+    flags = [handler.results[number][1][0] for number in range(3)]
+    assert flags == [[b"False", b"False"], [b"True", b"False"], [b"True", b"True"]]
 
 
-def test_one_query_for_each_domain(answerer):
-    here, there = b"example.com", b"example.net"
+def test_one_query_for_each_domain(handler):
+    domain, other_domain = b"example.com", b"example.net"
     users = (b"u1", b"u2", b"u1", b"u9", b"u2", b"u1", b"u3")
-    domains = (here, here, there, here, here, None, None)
-    answerer.handle_subscriber_batch(subscriber_queries(*zip(users, domains, strict=True)))
-    assert hashes(answerer, 0) == [b"hash 1"]
-    assert hashes(answerer, 1) == hashes(answerer, 4) == [b"hash 2"]
-    assert hashes(answerer, 2) == [b"another"]
-    assert hashes(answerer, 3) == []
-    assert hashes(answerer, 5) == [b"another", b"hash 1"]
-    assert hashes(answerer, 6) == [b"hash 3"]
-    assert answerer.database_set.query_count == 3  # type: ignore[attr-defined]
+    domains = (domain, domain, other_domain, domain, domain, None, None)
+    handler.handle_subscriber_batch(subscriber_queries(*zip(users, domains, strict=True)))
+    assert hashes(handler, 0) == [b"hash 1"]
+    assert hashes(handler, 1) == hashes(handler, 4) == [b"hash 2"]
+    assert hashes(handler, 2) == [b"another"]
+    assert hashes(handler, 3) == []
+    assert hashes(handler, 5) == [b"another", b"hash 1"]
+    assert hashes(handler, 6) == [b"hash 3"]
+    assert handler.database_set.query_count == 3  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
@@ -246,11 +248,13 @@ def test_one_query_for_each_domain(answerer):
         (DatabaseUnavailable, QueryStatus.UNAVAILABLE),
     ],
 )
-def test_bad_username_in_batch_affects_only_that_user(answerer, error, status):
-    answerer.database_set.bad, answerer.database_set.error = "mushroom", error
-    answerer.handle_subscriber_batch(subscriber_queries((b"u3", b"example.com"), (b"mushroom", b"example.com")))
-    assert hashes(answerer, 0) == [b"hash 3"]
-    assert answerer.results[1] == (status, [])
+def test_bad_username_in_batch_affects_only_that_user(handler, error, status):
+    handler.database_set.bad, handler.database_set.error = "mushroom", error
+    handler.handle_subscriber_batch(
+        subscriber_queries((b"u3", b"example.com"), (b"mushroom", b"example.com"))
+    )
+    assert hashes(handler, 0) == [b"hash 3"]
+    assert handler.results[1] == (status, [])
 
 
 # -- The worker's storage client, including a full query queue ------------------------------------
@@ -291,9 +295,9 @@ def test_worker_waits_until_storage_can_answer_queries(child, text, waits, monke
     if text:  # a worker that has bindings can serve while the rows are loaded
         contact = {"contact": "sip:a@192.0.2.7", "expires": 60}
         CommandRegistry(child).call("ul_add", {"table_name": "location", "aor": "alice", **contact})
-        began = time.monotonic()
+        started_at = time.monotonic()
         wait_for_storage_ready(child, 5.0)
-        assert time.monotonic() - began < 5
+        assert time.monotonic() - started_at < 5
     child.tables.storage_status.write(b"")
     for fd in (child.stop_fd, child.supervisor_liveness_fd):
         os.eventfd_write(fd, 1)
@@ -305,9 +309,9 @@ def test_worker_waits_until_storage_can_answer_queries(child, text, waits, monke
 
 def test_replacement_worker_does_not_wait_for_storage(child):
     child.predecessor_last_heartbeat_at = 7.0
-    began = time.monotonic()
+    started_at = time.monotonic()
     wait_for_storage_ready(child)
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - started_at < 5
 
 
 def fill(ring):
@@ -403,15 +407,15 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
 def test_query_with_longer_timeout_is_answered_later(child, world):
     """This also holds when the query numbers wrap around."""
     client = StorageClient(child, world.worker, first=0xFFFF_FFFE)
-    patient, usual = RecordingPending(), RecordingPending()
+    patient, normal = RecordingPending(), RecordingPending()
     client.query(
         QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_QUERY_RESULT_WAIT_S
     )
-    client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], usual)
+    client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], normal)
     assert list(client.in_flight_queries) == [0xFFFF_FFFF, 0]
     world.wait(LATE_QUERY_RESULT_WAIT_S + 1)
     client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert (patient.results, usual.results) == ([], [TIMED_OUT])
+    assert (patient.results, normal.results) == ([], [TIMED_OUT])
     client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
     )
@@ -469,11 +473,13 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         plain.executemany(f"INSERT INTO subscriber ({columns}) VALUES (?, ?, ?, ?)", [*rows, last])
     (directory := tmp_path / "own").mkdir()
     node = child.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
-    given = {"enabled": True, "cache": 2 * USERS, "cache_ttl": 100, **auth}
-    child.config = Config.model_validate({"node": node, "storage": {"urls": [url]}, "auth": given})
+    settings = {"enabled": True, "cache": 2 * USERS, "cache_ttl": 100, **auth}
+    child.config = Config.model_validate(
+        {"node": node, "storage": {"urls": [url]}, "auth": settings}
+    )
     child.tables = open_shared_tables(child.config, log)
     databases, now = DatabaseSet(child), int(time.time())
-    groups, began = SubscriberPreloader(child, databases), []
+    groups, preloads = SubscriberPreloader(child, databases), []
     (
         groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, 80.0),
         groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, 90.0),
@@ -481,18 +487,18 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
     for at in (91.0, 165.0, 167.0):
         groups.count_lookups(1, at), groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
-        began.append(groups.last_row_id == 0)
+        preloads.append(groups.last_row_id == 0)
         while groups.tick(now):
             pass
     is_read = state == RESULT_FOUND
-    assert began == [is_read, False, is_read], "no second preload soon after a successful one"
+    assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
     realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
     query = SubscriberQuery(b"alice", b"example.com", **realm)
     known = build_query_cache(child.config.auth, child.tables.access_tables).get_result(
         query.cache_key
     )
-    kept = query.encode_result_rows([[*(each.encode() for each in last), b"", b""]])
-    assert (known.state, known.body) == (state, kept if is_read else b"")
+    record = query.encode_result_rows([[*(each.encode() for each in last), b"", b""]])
+    assert (known.state, known.body) == (state, record if is_read else b"")
     if is_read:
         cache = build_query_cache(child.config.auth, child.tables.access_tables)
         # only entries about to expire are fetched again

@@ -112,8 +112,8 @@ def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
         one.thread._sync_state.record_index.root_hash
         == other.thread._sync_state.record_index.root_hash
     )
-    for said in ("local row changes detected ", "rows received from node node=1 "):
-        (line,) = (line for line in lines if said in line)
+    for event in ("local row changes detected ", "rows received from node node=1 "):
+        (line,) = (line for line in lines if event in line)
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
     fewer = Side(child, tmp_path, 1, "domain")
     assert [*fewer.thread._sync_state.record_index.tables] == ["domain"], (
@@ -125,14 +125,16 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
     monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: 100.0))
     one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
-    told, put = [], one.inbox.put
-    one.inbox = SimpleNamespace(empty=one.inbox.empty, put=lambda m: (told.append(m[1]), put(m)))
+    reported, put = [], one.inbox.put
+    one.inbox = SimpleNamespace(
+        empty=one.inbox.empty, put=lambda m: (reported.append(m[1]), put(m))
+    )
     exchange(one, other)
     assert (
         encode_root_hash_announcement(
             one.thread._table_names_hash, one.thread._sync_state.record_index.root_hash
         )
-        in told
+        in reported
     )
 
 
@@ -145,21 +147,21 @@ def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
     one = Side(child, tmp_path, 1)
     exchange(one, other)
     assert not in_database(other, "SELECT * FROM subscriber")
-    found = []
+    results = []
     for days in (0, 80, 100):
         one.thread._sync_state.load_replication_state(wall_ms() + days * 86_400_000)
         with closing(sqlite3.connect(tmp_path / "1.db")) as database:
             removed = "SELECT COUNT(*) FROM sipherd_provisioned WHERE told = 0"
-            found += database.execute(removed).fetchone()
-    assert found == [1, 1, 0]
+            results += database.execute(removed).fetchone()
+    assert results == [1, 1, 0]
 
 
 def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tmp_path, lines):
-    one, stranger = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
-    add_user(stranger.url, "alice", "example.com", "example.com", "secret")
-    exchange(one, stranger)
-    stranger.thread._next_data_hash_broadcast_at = 0.0
-    exchange(one, stranger)
+    one, mismatched = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
+    add_user(mismatched.url, "alice", "example.com", "example.com", "secret")
+    exchange(one, mismatched)
+    mismatched.thread._next_data_hash_broadcast_at = 0.0
+    exchange(one, mismatched)
     assert one.changes == []
     assert sum("node replicates different tables" in line for line in lines) == 2, (
         "each node logs it once"
@@ -180,9 +182,9 @@ def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypa
         for n in (side.thread._sync_state.record_index.root_hash, 5, 6)
     )
     part, last = (
-        encode_sync_response(mark, RowSyncResponse({}, [], following)) for following in (77, 0)
+        encode_sync_response(mark, RowSyncResponse({}, [], next_bucket)) for next_bucket in (77, 0)
     )
-    for second, heard, tells, asks in (
+    for second, received, announces, requests in (
         (100.0, same, True, []),
         (101.9, other, False, [0]),
         (102.0, other, True, []),  # the response may be in flight
@@ -198,19 +200,19 @@ def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypa
         (168.0, third, False, [0]),  # but its checksum has changed
     ):
         clock.monotonic = lambda second=second: second
-        side.inbox.put((2, heard)), side.thread._run_iteration()
-        told = [(node, decode(message)[2]) for node, message in side.sent]
-        assert [said[0] for node, said in told if node == 2] == asks, second
-        assert len(told) - len(asks) == tells, second
+        side.inbox.put((2, received)), side.thread._run_iteration()
+        reported = [(node, decode(message)[2]) for node, message in side.sent]
+        assert [content[0] for node, content in reported if node == 2] == requests, second
+        assert len(reported) - len(requests) == announces, second
         for message in (other, last, third, last):  # each peer has its own state
             side.thread._on_message(3, message)
         side.sent.clear()
     # tables are scanned once a second
-    for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):
+    for second, content in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{second}')")
         clock.monotonic = lambda second=second: second
         side.inbox.put((2, b"?")), side.thread._run_iteration()
-        assert len(side.sent) == said
+        assert len(side.sent) == content
         side.sent.clear()
 
 
@@ -254,8 +256,14 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
 
 
 def test_messages_pass_between_thread_and_process(child):
-    changes, child.clusterer_mailbox, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
-    between = ProvisioningReplicator(child, SimpleNamespace(on_rows_changed=changes.append), bell)
+    changes, child.clusterer_mailbox, eventfd = (
+        [],
+        Mailbox.open(4_096),
+        os.eventfd(0, os.EFD_NONBLOCK),
+    )
+    between = ProvisioningReplicator(
+        child, SimpleNamespace(on_rows_changed=changes.append), eventfd
+    )
     for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
     assert (between._peer_message_queue.qsize(), between._peer_message_queue.get()) == (
@@ -264,11 +272,11 @@ def test_messages_pass_between_thread_and_process(child):
     )
     between._post_to_main_loop({"domain": [["a"]]}), between._post_to_main_loop((258, b"said"))
     between.process_sync_thread_output()
-    assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
+    assert (changes, os.eventfd_read(eventfd)) == ([{"domain": [["a"]]}], 2)
     assert child.clusterer_mailbox.pop_messages(9) == [
         bytes((InternalMessage.PROVISIONED_ROWS, 2, 1)) + b"said"
     ]
-    os.close(bell)
+    os.close(eventfd)
 
 
 def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
@@ -303,15 +311,15 @@ def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
         side.thread._next_data_hash_broadcast_at = 0.0
         exchange(one, other)
         for each, number in ((one, 1), (other, 7)):
-            found = in_database(each, "SELECT id, domain, attrs FROM domain")
-            assert found == [(number, "a.example", attrs)]
+            rows = in_database(each, "SELECT id, domain, attrs FROM domain")
+            assert rows == [(number, "a.example", attrs)]
 
 
 def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     """The cases are a keyless or missing table, a rejected row and an oversized row."""
     one, other = (Side(child, tmp_path, number, "keyless", "domain") for number in (1, 2))
-    judge = "WHEN NEW.domain LIKE 'bad%' BEGIN SELECT RAISE(ABORT, 'no'); END"
-    in_database(other, f"CREATE TRIGGER judge BEFORE INSERT ON domain {judge}")
+    trigger = "WHEN NEW.domain LIKE 'bad%' BEGIN SELECT RAISE(ABORT, 'no'); END"
+    in_database(other, f"CREATE TRIGGER judge BEFORE INSERT ON domain {trigger}")
     in_database(one, "CREATE TABLE keyless (name TEXT)")
     in_database(other, "CREATE TABLE keyless (name TEXT PRIMARY KEY)")
     in_database(other, "INSERT INTO keyless VALUES ('nowhere else')")
@@ -322,13 +330,13 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     other.thread._sync_backoff_by_peer.clear()  # as if a minute had passed
     one.thread._next_data_hash_broadcast_at = 0.0
     exchange(one, other)
-    found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
-    assert found == [("a.example",), ("z.example",)]
-    told = [line.partition(": row not replicated table=")[2][:7] for line in lines]
-    assert sorted(filter(None, told)) == ["domain "] * 4 + ["keyless"]
+    results = in_database(other, "SELECT domain FROM domain ORDER BY domain")
+    assert results == [("a.example",), ("z.example",)]
+    reported = [line.partition(": row not replicated table=")[2][:7] for line in lines]
+    assert sorted(filter(None, reported)) == ["domain "] * 4 + ["keyless"]
     assert sum("too large to replicate" in line for line in lines) == 2
-    (taken,) = (change["domain"] for change in other.changes if "domain" in change)
-    assert sorted(taken) == [["a.example"], ["z.example"]]
+    (applied,) = (change["domain"] for change in other.changes if "domain" in change)
+    assert sorted(applied) == [["a.example"], ["z.example"]]
     in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), scan(one)
     assert pull(one, other) == {"domain": [["a.example"]]}, (
         "only one of the two deletions is replicated"
@@ -343,7 +351,7 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     monkeypatch.setattr(
         provisioning_state,
         "split_into_write_chunks",
-        lambda some, most=50: split_into_write_chunks(some, most),
+        lambda arguments, limit=50: split_into_write_chunks(arguments, limit),
     )
     # so that several responses are needed
     monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 4_000)
@@ -369,29 +377,29 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     storage = {"urls": ("sqlite:///unused.db",)}
     gateways = {"carriers": {"table": "dispatcher"}, "trunks": {"table": "dr_gateways"}}
     more = {"storage": storage, "auth": {"enabled": True}, "gateways": gateways}
-    return Config.model_validate({**kept, **more})
+    return Config.model_validate({**sections, **more})
 
 
 def test_changed_rows_trigger_reload_in_their_readers(child):
-    asked: list[Any] = []
-    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=asked.append))  # type: ignore[arg-type]
+    reloads: list[Any] = []
+    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=reloads.append))  # type: ignore[arg-type]
     child.tables.shards.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
-    told = [data for *_, data in child.tables.inbox(1).pop_batch(9)]
+    messages = [data for *_, data in child.tables.inbox(1).pop_batch(9)]
     lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
-    assert sorted(told) == [
+    assert sorted(messages) == [
         bytes((InternalMessage.RELOAD_CACHED_TABLE, number)) for number in lists
     ]
-    assert not asked
+    assert not reloads
     child.config = with_setting(child.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
         readers.on_rows_changed({"own": [["1"]], table: [["1"]]})
-        assert asked.pop().kind == QueryKind.GATEWAYS
+        assert reloads.pop().kind == QueryKind.GATEWAYS
     readers._process_context = SimpleNamespace(
         config=child.config, tables=SimpleNamespace(access_tables=None)
     )
@@ -454,15 +462,15 @@ def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
 def test_mass_deletion_is_replicated_only_after_a_delay(child, tmp_path, lines, steps, waits):
     """Tables are often emptied and refilled, and peers must not lose their users meanwhile."""
     side, now, before = Side(child, tmp_path, 1, "domain"), wall_ms(), None
-    for second, count, said, told in [(0, 70, 0, 70), *steps]:
-        if (count, said) != before:
+    for second, count, content, reported in [(0, 70, 0, 70), *steps]:
+        if (count, content) != before:
             in_database(side, "DELETE FROM domain")
-            if rows := ", ".join(f"({n}, 'd{n}', '{said}')" for n in range(count)):
+            if rows := ", ".join(f"({n}, 'd{n}', '{content}')" for n in range(count)):
                 in_database(side, f"INSERT INTO domain (id, domain, attrs) VALUES {rows}")
-        before = count, said
+        before = count, content
         assert (
             len(side.thread._sync_state.scan_for_changes(now + second * 1_000).get("domain", ()))
-            == told
+            == reported
         ), second
     assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
     assert not any("rows=0" in line for line in lines)
@@ -473,9 +481,9 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     """MariaDB reports a table's update time in whole seconds."""
     rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
     rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
-    found = SimpleNamespace(all=lambda: rows)
+    results = SimpleNamespace(all=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
-    connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
+    connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: results)
     assert (_read_database_write_marker(connection, ["domain"]) == rows) is not is_new
 
 
@@ -486,15 +494,15 @@ def raise_unavailable(*_: object) -> None:
 def pull(one: Side, other: Side) -> dict[str, Any]:
     """Pull once from `one` into `other` without scanning; return the keys changed on `other`."""
     rows = other.thread._sync_state
-    found = rows.apply_sync_response(
+    changes = rows.apply_sync_response(
         one.thread._sync_state.build_sync_response(0, rows.record_index.bucket_checksums)
     )
-    return {table: sorted(keys) for table, keys in found.items()}
+    return {table: sorted(keys) for table, keys in changes.items()}
 
 
 def scan(side: Side, now_ms: int = 0) -> dict[str, Any]:
-    found = side.thread._sync_state.scan_for_changes(now_ms or wall_ms())
-    return {table: sorted(keys) for table, keys in found.items()}
+    changes = side.thread._sync_state.scan_for_changes(now_ms or wall_ms())
+    return {table: sorted(keys) for table, keys in changes.items()}
 
 
 @pytest.fixture
@@ -534,11 +542,11 @@ def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, mon
         provisioning_state._read_database_write_marker,
     )
 
-    def come_between(*asked: Any) -> Any:
+    def come_between(*arguments: Any) -> Any:
         monkeypatch.setattr(provisioning_state, "_read_database_write_marker", traces)
-        found = traces(*asked)
+        results = traces(*arguments)
         in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
-        return found
+        return results
 
     monkeypatch.setattr(provisioning_state, "_read_database_write_marker", come_between)
     assert scan(side) == {"domain": [["a"]]}
@@ -561,12 +569,12 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
             "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
         )
     full = {record_bucket_index(number) for number in rows.record_index.tables["domain"]}
-    theirs = [int(bucket in full) for bucket in range(SYNC_BUCKET_COUNT)]
-    answers = [rows.build_sync_response(0, theirs)]
-    while answers[-1].next_bucket_index:
-        answers.append(rows.build_sync_response(answers[-1].next_bucket_index, theirs))
-    assert max(len(encode_sync_response(0, each)) for each in answers) < 3_000
-    assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
+    peer_checksums = [int(bucket in full) for bucket in range(SYNC_BUCKET_COUNT)]
+    responses = [rows.build_sync_response(0, peer_checksums)]
+    while responses[-1].next_bucket_index:
+        responses.append(rows.build_sync_response(responses[-1].next_bucket_index, peer_checksums))
+    assert max(len(encode_sync_response(0, each)) for each in responses) < 3_000
+    assert sorted(record.key for each in responses for record in each.records) == sorted(keys)
 
 
 def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatch):
@@ -583,15 +591,15 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
     in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     add_user(side.url, "alice", "example.com", "example.com", "secret"), scan(side)
-    answers = [side.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT)]
-    while answers[-1].next_bucket_index:
-        answers.append(
+    responses = [side.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT)]
+    while responses[-1].next_bucket_index:
+        responses.append(
             side.thread._sync_state.build_sync_response(
-                answers[-1].next_bucket_index, [0] * SYNC_BUCKET_COUNT
+                responses[-1].next_bucket_index, [0] * SYNC_BUCKET_COUNT
             )
         )
-    told = [record.key[0] for each in answers for record in each.records]
-    assert sorted(told) == sorted((short, names[0], names[-1], "alice"))
+    reported = [record.key[0] for each in responses for record in each.records]
+    assert sorted(reported) == sorted((short, names[0], names[-1], "alice"))
 
 
 def test_change_between_numbers_with_equal_python_hash_is_detected(child, tmp_path):
@@ -632,25 +640,28 @@ def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypat
     monkeypatch.setattr("workers.storage.provisioned_table.ROWS_PER_PAGE", 2)
     one, other = (Side(child, tmp_path, number, "own") for number in (1, 2))
     name = "name TEXT DEFAULT (hex(randomblob(9)))"
-    made = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
-    in_database(one, made), in_database(other, made.lower()), scan(other)
+    ddl = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
+    in_database(one, ddl), in_database(other, ddl.lower()), scan(other)
     rows = ", ".join(f"(7, '{each}', 'sip:{each}', CAST(x'fc' AS TEXT))" for each in "cba")
     in_database(one, f"INSERT INTO own VALUES {rows}"), scan(one), pull(one, other)
     in_database(one, "UPDATE own SET note = 'new' WHERE name = 'b'")
     assert scan(one) == pull(one, other) == {"own": [second]}
-    found = in_database(other, "SELECT binding_URI, note FROM own ORDER BY 1")
-    assert found == [("sip:a", "\ufffd"), ("sip:b", "new"), ("sip:c", "\ufffd")]
+    results = in_database(other, "SELECT binding_URI, note FROM own ORDER BY 1")
+    assert results == [("sip:a", "\ufffd"), ("sip:b", "new"), ("sip:c", "\ufffd")]
 
 
 def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines):
-    side, told = Side(child, tmp_path, 1, "dr_groups"), []
+    side, reported = Side(child, tmp_path, 1, "dr_groups"), []
     key, both = "id INTEGER PRIMARY KEY", "username, domain"
     for columns in (both, both, f"{key}, {both}", f"{key}, username", f"{key}, {both}", ""):
         in_database(side, "DROP TABLE dr_groups")
         if columns:
             in_database(side, f"CREATE TABLE dr_groups ({columns})")
-        scan(side), told.append(sum("row not replicated table=dr_groups" in line for line in lines))
-    assert told == [1, 1, 1, 2, 2, 3]
+        (
+            scan(side),
+            reported.append(sum("row not replicated table=dr_groups" in line for line in lines)),
+        )
+    assert reported == [1, 1, 1, 2, 2, 3]
 
 
 def test_delete_update_and_insert_apply_together_without_version_table(child, tmp_path):
@@ -664,8 +675,8 @@ def test_delete_update_and_insert_apply_together_without_version_table(child, tm
         in_database(one, "DELETE FROM domain")
         in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
         scan(one), pull(one, other)
-    found = in_database(other, "SELECT domain, attrs FROM domain ORDER BY 1")
-    assert found == [("b", "2"), ("c", "2")]
+    results = in_database(other, "SELECT domain, attrs FROM domain ORDER BY 1")
+    assert results == [("b", "2"), ("c", "2")]
 
 
 def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
@@ -727,7 +738,10 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
         )
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
         with monkeypatch.context() as patched, pytest.raises(DatabaseUnavailable):
-            patched.setattr(rows.writable_database, "run_in_transaction", raise_unavailable), scan(side)
+            (
+                patched.setattr(rows.writable_database, "run_in_transaction", raise_unavailable),
+                scan(side),
+            )
         assert scan(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
         patched.setattr(ProvisionedTable, "_checksum_row_range", raise_unavailable)
@@ -746,7 +760,7 @@ def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch)
         patched.setattr(
             provisioning_state,
             "split_into_write_chunks",
-            lambda some: chain([some], map(raise_unavailable, [0])),
+            lambda arguments: chain([arguments], map(raise_unavailable, [0])),
         )
         with pytest.raises(DatabaseUnavailable):
             scan(side)

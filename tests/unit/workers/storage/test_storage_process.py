@@ -154,8 +154,8 @@ class Storage:
 
     def reject_rows(self, text: str, column: str = "username", database: int = 0) -> None:
         """Make a database reject new location rows whose `column` equals `text`."""
-        judge = f"WHEN NEW.{column} = '{text}' BEGIN SELECT RAISE(ABORT, 'no'); END"
-        statement = f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {judge}"
+        trigger = f"WHEN NEW.{column} = '{text}' BEGIN SELECT RAISE(ABORT, 'no'); END"
+        statement = f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {trigger}"
         self.execute(statement, database=database)
 
     def fail(self, piece: str, code: int) -> list[str]:
@@ -164,12 +164,14 @@ class Storage:
         Return the list of matched texts; clearing it ends the failures.
         """
 
-        def judge(_: Any, __: Any, statement: str, *___: Any) -> None:
+        def fail_matching(_: Any, __: Any, statement: str, *___: Any) -> None:
             if any(each in statement for each in pieces):
                 raise DBAPIError("", {}, Exception(code, "words"))
 
         pieces = [piece]
-        event.listen(self.process.database_set.databases[0].engine, "before_cursor_execute", judge)
+        event.listen(
+            self.process.database_set.databases[0].engine, "before_cursor_execute", fail_matching
+        )
         return pieces
 
     def users(
@@ -186,21 +188,21 @@ class Storage:
 
     def query_parts(self, kind: QueryKind, *fields: int | bytes) -> list[QueryResultPart]:
         """Send a query to the storage process and return the result parts with their status."""
-        told = [field if isinstance(field, bytes) else b"%d" % field for field in fields]
-        query = encode_storage_query(StorageQuery(kind, 0, 0, [*told]))
+        encoded = [field if isinstance(field, bytes) else b"%d" % field for field in fields]
+        query = encode_storage_query(StorageQuery(kind, 0, 0, [*encoded]))
         assert self.child.tables.storage_queries.push(0, b"", 0, query)
         self.advance()
-        came = [data for *_, data in self.child.tables.inbox(0).pop_batch(9)]
+        messages = [data for *_, data in self.child.tables.inbox(0).pop_batch(9)]
         return [
             decode_result_part(data[1:])
-            for data in came
+            for data in messages
             if data[0] == InternalMessage.STORAGE_RESULT
         ]
 
     @property
     def status(self) -> dict[str, Any]:
-        found: dict[str, Any] = orjson.loads(self.child.tables.storage_status.read())
-        return found
+        page: dict[str, Any] = orjson.loads(self.child.tables.storage_status.read())
+        return page
 
 
 @pytest.fixture
@@ -229,16 +231,16 @@ def config(tmp_path: Path, settings: dict[str, Any], empty: bytes) -> Config:
     storage.pop("calls", None)
     auth = {"enabled": storage.pop("auth", False)}
     registrar = {"match_call_id": storage.pop("match_call_id", False)}
-    given = {"node": node, "storage": storage, "dialog": dialog, "registrar": registrar}
-    given |= {"auth": auth, "location": {"capacity": 1_000}}
-    return Config.model_validate(given)
+    sections = {"node": node, "storage": storage, "dialog": dialog, "registrar": registrar}
+    sections |= {"auth": auth, "location": {"capacity": 1_000}}
+    return Config.model_validate(sections)
 
 
 @pytest.fixture
 def storage(child: ChildProcessContext) -> Iterator[Storage]:
-    made = Storage(child)
-    yield made
-    made.end()
+    instance = Storage(child)
+    yield instance
+    instance.end()
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -248,21 +250,21 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     storage.register("alice")
     ring, stores, seen = storage.child.tables.changes, storage.process.database_set, []
 
-    def note(what: object) -> None:
-        seen.append((what, ring.processed_position(STORAGE_CHANGE_READER) == ring.head_position))
+    def record(event: object) -> None:
+        seen.append((event, ring.processed_position(STORAGE_CHANGE_READER) == ring.head_position))
 
     def flush(table_id: int) -> bool:
-        note(table_id)
+        record(table_id)
         return type(stores).flush(stores, table_id)
 
     monkeypatch.setattr(stores, "flush", flush)
     monkeypatch.setattr(
-        storage.process.rejected_write_log, "add", lambda _, at: note(("refused", at))
+        storage.process.rejected_write_log, "add", lambda _, at: record(("refused", at))
     )
     assert storage.play() == [{"alice"}, set()]
     assert seen == [(LOCATION, False), (("refused", ring.head_position), False), (DIALOGS, True)]
-    told = storage.child.tables.inbox(0).pop_batch(9)
-    assert told[-1][-1][0] == InternalMessage.DATABASE_WRITES_COMMITTED
+    messages = storage.child.tables.inbox(0).pop_batch(9)
+    assert messages[-1][-1][0] == InternalMessage.DATABASE_WRITES_COMMITTED
 
 
 @pytest.fixture
@@ -313,8 +315,8 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
         False,
     )
     assert storage.status["loaded"], "workers do not wait any longer to start"
-    shown = [(each["in_use"], each["pending"]) for each in storage.status["databases"]]
-    assert shown == [(has_phones, 0), (not has_phones, 0)]
+    listed = [(each["in_use"], each["pending"]) for each in storage.status["databases"]]
+    assert listed == [(has_phones, 0), (not has_phones, 0)]
     storage.put(opensips_row(2, 5060), database=1), storage.query(QueryKind.SYNC_DIALOGS)
     assert child.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
@@ -359,7 +361,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     def in_use() -> list[bool]:
         return [each["in_use"] for each in storage.status["databases"]]
 
-    began = int(time.time())
+    started_at = int(time.time())
     storage.play()
     storage.register("a")
     assert storage.play(1) == [{"a"}, second]
@@ -367,7 +369,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     forgotten_before = persisted_removal_version(
         storage.child.tables.storage_status.read(), LOCATION
     )
-    has_all = forgotten_before >= record_version_for_time(began - UNCOMMITTED_CHANGE_MARGIN_S)
+    has_all = forgotten_before >= record_version_for_time(started_at - UNCOMMITTED_CHANGE_MARGIN_S)
     assert has_all == bool(second), "an inactive database may still have the removed rows"
     storage.query(QueryKind.SET_DATABASE, 0, 0, 0)
     storage.play(1)
@@ -380,15 +382,16 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.play(1)
     storage.register("c")
     assert storage.play(1) == [{"a", "b", "c"}, {"a", "b", "c"} if second else {"a", "b"}]
-    stores, which = storage.process.database_set, text("PRAGMA database_list")
-    read = {str(stores.fetch_rows(which)) for _ in range(4)}
+    stores, database_list = storage.process.database_set, text("PRAGMA database_list")
+    read = {str(stores.fetch_rows(database_list)) for _ in range(4)}
     assert len(read) == (2 if settings["policy"] == "round-robin" else 1)
     written = {
-        str(stores.run_in_transaction(lambda each: each.execute(which).all())) for _ in range(4)
+        str(stores.run_in_transaction(lambda each: each.execute(database_list).all()))
+        for _ in range(4)
     }
     assert len(written) == 1
     stores.databases[1].breaker.is_enabled = False
-    assert {str(stores.fetch_rows(which)) for _ in range(2)} == written, (
+    assert {str(stores.fetch_rows(database_list)) for _ in range(2)} == written, (
         "whichever database's turn it is"
     )
 
@@ -455,7 +458,7 @@ def test_up_to_date_database_gets_no_writes_on_return(storage):
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime", "policy": "parallel"}])
 def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
-    def shown(*names: str) -> list[list[Any]]:
+    def statuses(*names: str) -> list[list[Any]]:
         return [[each[name] for each in storage.status["databases"]] for name in names]
 
     storage.play()
@@ -463,12 +466,12 @@ def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
     storage.process.handle_db_set_command(
         StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"])
     )
-    assert shown("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
+    assert statuses("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
     storage.advance()
-    assert shown("in_use") == [[False, True]]
+    assert statuses("in_use") == [[False, True]]
     storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
     storage.register("a"), storage.call(), storage.query(QueryKind.FLUSH)
-    assert shown("pending", "current") == [[2, 2], [False, False]]
+    assert statuses("pending", "current") == [[2, 2], [False, False]]
     assert (storage.status["pending"], storage.status["written"]) == (2, False)
     # each database has lost some rows meanwhile
     for number, table in enumerate(("location", "dialog")):
@@ -533,7 +536,7 @@ ROWS = (
 
 
 @pytest.mark.parametrize(
-    ("most", "size", "seconds", "status"),
+    ("limit", "size", "seconds", "status"),
     [
         (MAX_SQL_ROWS, 9, 60.0, QueryStatus.ANSWERED),
         (MAX_SQL_ROWS + 1, 9, 60.0, QueryStatus.TOO_LARGE),
@@ -543,10 +546,10 @@ ROWS = (
         (1 << 40, 0, 0.05, QueryStatus.TOO_LATE),
     ],
 )
-def test_policy_query_result_is_limited(storage, most, size, seconds, status):
+def test_policy_query_result_is_limited(storage, limit, size, seconds, status):
     urls, queries = storage.child.config.storage.urls, storage.process.policy_sql_pool
     statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
-    values = {"most": most, **({"size": size} if size else {})}
+    values = {"most": limit, **({"size": size} if size else {})}
     job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), statement, values, 0.0)
     readers = [PolicySqlSession(url, storage.child.log, is_read_only=True) for url in urls]
     assert queries.run_queries(readers, [job], seconds)[0][0] == status
@@ -565,25 +568,25 @@ def test_expired_policy_change_is_not_executed(storage, query):
 
 
 def test_query_thread_connects_with_database_password(storage, monkeypatch):
-    queries, known = storage.process.policy_sql_pool, []
+    queries, passwords = storage.process.policy_sql_pool, []
 
     def no_job(databases: list[tuple[Database, Database]]) -> PolicySqlJob:
-        known.extend(each.url.password for each, _ in databases)
+        passwords.extend(each.url.password for each, _ in databases)
         raise SystemExit
 
     queries.databases = [Database("mysql+mysqldb://us:secret@127.0.0.1/x", storage.child.log)]
     monkeypatch.setattr(queries, "wait_for_next_batch", no_job)
     with pytest.raises(SystemExit):
         queries.run_thread()
-    assert known == ["secret", "secret"]
+    assert passwords == ["secret", "secret"]
 
 
 def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
-    began = time.monotonic()
+    started_at = time.monotonic()
     storage.query(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
     assert (
-        began + 3
+        started_at + 3
         <= storage.process.policy_sql_pool.batch_queue.get()[0].deadline
         <= time.monotonic() + 3
     )
@@ -661,12 +664,12 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
         child.tables.storage_queries.push(0, b"", 0, encode_storage_query(query))
     storage.advance()
-    came = [
+    messages = [
         data
         for *_, data in child.tables.inbox(0).pop_batch(99)
         if data[0] == InternalMessage.STORAGE_RESULT
     ]
-    assert [decode_result_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
+    assert [decode_result_part(data[1:]).rows[0][0].decode() for data in messages] == [*names]
     assert (
         child.tables.process_table.counter_total(ids.STORAGE_QUESTIONS),
         user_cache.table.count,
@@ -684,9 +687,9 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
 
 
 def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
-    storage.child.change_reader_eventfds[STORAGE_CHANGE_READER] = bell = os.eventfd(0)
+    storage.child.change_reader_eventfds[STORAGE_CHANGE_READER] = eventfd = os.eventfd(0)
     storage.end(), storage.begin()
-    assert storage.process.provisioning_replicator._wake_fd == bell
+    assert storage.process.provisioning_replicator._wake_fd == eventfd
     inbox = storage.child.tables.inbox(0)
     for size in (60_000, 1_000, 1):
         while inbox.push(0, b"", 0, bytes(size)):
@@ -694,10 +697,10 @@ def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(sto
     select_one = encode_sql_query("SELECT 1 AS one", {}, 3.0)
     select_one[0] = b"600000"  # milliseconds
     storage.process.policy_sql_pool.submit(StorageQuery(QueryKind.QUERY, 0, 0, select_one))
-    assert os.eventfd_read(bell) == 1
+    assert os.eventfd_read(eventfd) == 1
     inbox.clear()
     assert storage.query(QueryKind.FLUSH) == [[b"one"], [b"1"]]
-    os.close(bell)
+    os.close(eventfd)
 
 
 @pytest.mark.parametrize(
@@ -722,11 +725,13 @@ def test_row_replication_messages_pass_to_and_from_clusterer(storage):
         0,
         b"theirs",
     )
-    told = []
-    storage.child.clusterer_mailbox = SimpleNamespace(put=lambda data: told.append(data) or True)
+    messages = []
+    storage.child.clusterer_mailbox = SimpleNamespace(
+        put=lambda data: messages.append(data) or True
+    )
     storage.process.provisioning_replicator._thread_output_queue.put((2, b"rows"))
     storage.advance()
-    assert told == [bytes([InternalMessage.PROVISIONED_ROWS]) + b"\2\0rows"]
+    assert messages == [bytes([InternalMessage.PROVISIONED_ROWS]) + b"\2\0rows"]
 
 
 def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
@@ -791,7 +796,7 @@ def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, li
 
 @pytest.mark.parametrize("settings", [{"use_domain": False, "policy": "parallel"}])
 def test_rows_omit_new_default_domain_after_reload(storage):
-    child, now, found = storage.child, int(time.time()), []
+    child, now, results = storage.child, int(time.time()), []
     for aor in (b"a@example.com", b"b@b.example"):
         storage.editor.add_binding(aor, phone(b"sip:a@h"), now, now * 1_000)
     for domains in (("example.com", "b.example"), ("b.example", "example.com")):
@@ -799,26 +804,26 @@ def test_rows_omit_new_default_domain_after_reload(storage):
         child.prepare_reload(child)()
         storage.play(1)
         names = "username || '@' || ifnull(domain, '')"
-        found.append(storage.users(column=names))
-        assert storage.users(column=names, database=1) == found[-1]
-    assert found == [{"a@", "b@b.example"}, {"a@example.com", "b@"}]
+        results.append(storage.users(column=names))
+        assert storage.users(column=names, database=1) == results[-1]
+    assert results == [{"a@", "b@b.example"}, {"a@example.com", "b@"}]
 
 
 @pytest.mark.parametrize(
-    ("settings", "found"),
+    ("settings", "expected"),
     [
         ({"calls": "realtime"}, [2, 2, 2]),
         ({"calls": "delayed"}, [0, 2, 2]),
         ({"calls": "shutdown"}, [0, 0, 0]),
     ],
 )
-def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, found):
+def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, expected):
     storage.play()
     tracker, rows = [storage.call(number) for number in (1, 2)][1], []
     for seconds in (20, 11, 1e6):
         storage.play(seconds)
         rows.append(len(storage.users("dialog", "callid")))
-    assert rows == found
+    assert rows == expected
     assert tracker.match_dialog(in_dialog_request(b"BYE", 2, number=2)).on_bye_response(2, 200)
     storage.child.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
@@ -836,14 +841,14 @@ def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], Q
             # timeout in milliseconds: longer than a policy may set, and than the query takes
             fields[0] = b"600000"
         storage.process.dispatch_queries([encode_storage_query(StorageQuery(kind, 1, 17, fields))])
-        came: list[bytes] = []
-        while not any(data[0] == InternalMessage.STORAGE_RESULT for data in came):
+        parts: list[bytes] = []
+        while not any(data[0] == InternalMessage.STORAGE_RESULT for data in parts):
             time.sleep(0.001)
-            came += [data for *_, data in inbox.pop_batch(99)]
+            parts += [data for *_, data in inbox.pop_batch(99)]
         storage.advance()
         (part,) = (
             decode_result_part(data[1:])
-            for data in came
+            for data in parts
             if data[0] == InternalMessage.STORAGE_RESULT
         )
         return part
@@ -852,22 +857,26 @@ def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], Q
 
 
 def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monkeypatch):
-    bounds = []
-    monkeypatch.setattr(Database, "set_query_limits", lambda _, __, *told: bounds.append(told))
+    limits = []
+    monkeypatch.setattr(
+        Database, "set_query_limits", lambda _, __, *arguments: limits.append(arguments)
+    )
     storage.execute("CREATE TABLE t (a, b, c, d)")
     values = {"a": "Zoë", "b": 7, "c": 0.5, "d": None}
     change = encode_sql_write("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
     assert query(QueryKind.CHANGE, change) == QueryResultPart(
         17, QueryStatus.ANSWERED, False, [[b"count"], [b"1"]]
     )
-    hidden = encode_sql_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
-    assert query(QueryKind.QUERY, hidden) == QueryResultPart(17, QueryStatus.FAILED, False, [])
+    disguised_write = encode_sql_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
+    assert query(QueryKind.QUERY, disguised_write) == QueryResultPart(
+        17, QueryStatus.FAILED, False, []
+    )
     read = query(QueryKind.QUERY, encode_sql_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
     assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
-    assert [rows for _, rows in bounds] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
+    assert [rows for _, rows in limits] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
         "one extra row is fetched to detect an oversized result"
     )
-    assert all(60 < seconds <= 600 for seconds, _ in bounds), (
+    assert all(60 < seconds <= 600 for seconds, _ in limits), (
         "the timeout is the query's remaining time"
     )
 
@@ -878,11 +887,11 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
     monkeypatch.setattr("workers.storage.circuit_breaker.INITIAL_BACKOFF_S", 0.0)
     monkeypatch.setattr(process, "DATABASE_RETRY_INTERVAL_S", 0.01)
     storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
-    file, away = Path(storage.process.database_set.databases[0].url.database), []
+    file, outage = Path(storage.process.database_set.databases[0].url.database), []
     went_away = Database.on_failure
-    monkeypatch.setattr(Database, "on_failure", lambda *at: away.append(at[0]) or went_away(*at))
+    monkeypatch.setattr(Database, "on_failure", lambda *at: outage.append(at[0]) or went_away(*at))
 
-    def answers() -> set[int]:
+    def statuses() -> set[int]:
         return {
             query(QueryKind.QUERY, encode_sql_query("SELECT 1", {}, 1.0)).status,
             query(QueryKind.CHANGE, encode_sql_write("DELETE FROM location", {}, 1.0)).status,
@@ -891,19 +900,19 @@ def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatc
 
     path = file.rename(file.with_suffix(".kept"))
     file.mkdir()
-    assert answers() == {QueryStatus.UNAVAILABLE}
+    assert statuses() == {QueryStatus.UNAVAILABLE}
     file.rmdir(), path.rename(file)
-    wait_for(lambda: storage.advance(1) or all(each._has_probe_succeeded for each in away))
-    assert answers() == {QueryStatus.ANSWERED}
+    wait_for(lambda: storage.advance(1) or all(each._has_probe_succeeded for each in outage))
+    assert statuses() == {QueryStatus.ANSWERED}
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_same_username_in_different_domains_is_kept_apart(storage):
-    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+    source = Address.parse(b"127.0.0.1", 5070).sockaddr
     users = [("alice", "example.com"), ("alice", "b.example"), ("a" * 65, "b.example")]
     for port, (user, domain) in enumerate(users, 5071):
         request = build_register(user, port, domain=domain)
-        ((status, *_),) = storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        ((status, *_),) = storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         assert status == b"200"
     for port, (user, domain) in enumerate(users, 5071):
         ((record,),) = storage.query(QueryKind.LOOKUP, f"{user}@{domain}".encode())
@@ -913,12 +922,12 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     by_opensips = "kv_store = NULL, attr = 'x' WHERE domain = 'example.com'"
     storage.execute(f"UPDATE location SET {by_opensips}")
     ((record,),) = storage.query(QueryKind.LOOKUP, b"alice@example.com")
-    (theirs,) = decode(record)
-    assert theirs.version == record_version_for_time(theirs.modified) > 0, (
+    (remote,) = decode(record)
+    assert remote.version == record_version_for_time(remote.modified) > 0, (
         "the version follows last_modified, so that the newer contact is called"
     )
     again = build_register("alice", 5071, 2, domain="example.com")
-    storage.query(QueryKind.REGISTER, again, here, b"127.0.0.1:5060")
+    storage.query(QueryKind.REGISTER, again, source, b"127.0.0.1:5060")
     assert storage.users(column="attr") == {"x", None}, "OpenSIPS' attr column is preserved"
     for nobody in (b"bob@example.com", b"\xff@example.com"):
         assert storage.query_parts(QueryKind.LOOKUP, nobody) == [
@@ -929,28 +938,34 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
         "otherwise the private table would fill up"
     )
     stale = build_register("alice", 5071, 1, domain="example.com")
-    ((status, reason, _),) = storage.query(QueryKind.REGISTER, stale, here, b"127.0.0.1:5060")
+    ((status, reason, _),) = storage.query(QueryKind.REGISTER, stale, source, b"127.0.0.1:5060")
     assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is out of order"
-    assert storage.query_parts(QueryKind.REGISTER, b"no SIP", here, b"")[0].status == QueryStatus.FAILED
+    assert (
+        storage.query_parts(QueryKind.REGISTER, b"no SIP", source, b"")[0].status
+        == QueryStatus.FAILED
+    )
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
 def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
-    child, here = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
-    began = time.strftime("%F %T")
+    child, source = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
+    started_at = time.strftime("%F %T")
     request = build_register("first", 5071, domain="example.com")
-    storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+    storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
     for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
         child.tables.access_tables.row_lists.publish_rows(
             DOMAIN_TABLE_LIST_ID, [[domain.encode(), None, b"0"]]
         )
         for cseq in (1, 2):
             request = build_register(user, 5071, cseq, domain=domain)
-            assert storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+            assert (
+                storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")[0][0]
+                == b"200"
+            )
             child.prepare_reload(child)()
         assert storage.query(QueryKind.LOOKUP, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
-    assert min(storage.users(column="last_modified")) >= began, "in the database's time zone"
+    assert min(storage.users(column="last_modified")) >= started_at, "in the database's time zone"
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
@@ -1016,25 +1031,25 @@ def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_reload_applies_to_registrar_in_sql_only_mode(storage):
-    child, here, granted = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr, []
+    child, source, granted = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr, []
     for user, longest in (("alice", 7_200), ("bob", 90)):
         settings = {"min_expires": 60, "default_expires": 90, "max_expires": longest}
         registrar = RegistrarSettings.model_validate(settings)
         child.config = child.config.model_copy(update={"registrar": registrar})
         child.prepare_reload(child)()
         request = build_register(user, 5071, domain="example.com")
-        ((_, _, headers),) = storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        ((_, _, headers),) = storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         granted.append(int(headers.partition(b"expires=")[2].split()[0]))
     assert granted[0] > 90 >= granted[1]
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False}])
 def test_opensips_columns_are_deleted_with_their_row(storage):
-    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+    source = Address.parse(b"127.0.0.1", 5070).sockaddr
 
-    def ask(*said: int) -> None:
-        request = build_register("alice", 5071, *said, domain="example.com")
-        assert storage.query(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+    def ask(*arguments: int) -> None:
+        request = build_register("alice", 5071, *arguments, domain="example.com")
+        assert storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")[0][0] == b"200"
 
     ask(1), storage.execute("UPDATE location SET kv_store = NULL, attr = 'x'")
     ask(2, 0), ask(3)
@@ -1046,11 +1061,11 @@ def test_opensips_columns_are_deleted_with_their_row(storage):
     [({"mode": "sql-only"}, 1), ({"mode": "sql-only", "match_call_id": True}, 2)],
 )
 def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
-    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+    source = Address.parse(b"127.0.0.1", 5070).sockaddr
     request = build_register("alice", 5071, domain="example.com")
     for call_id in (b"call-alice", b"another"):
-        asked = request.replace(b"call-alice", call_id)
-        ((status, *_),) = storage.query(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
+        register = request.replace(b"call-alice", call_id)
+        ((status, *_),) = storage.query(QueryKind.REGISTER, register, source, b"127.0.0.1:5060")
         assert status == b"200"
     ((record,),) = storage.query(QueryKind.LOOKUP, b"alice@example.com")
     as_in_other_modes = {*binding_contact_ids(b"alice@example.com", decode(record), rows == 2)}
@@ -1143,10 +1158,10 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     monkeypatch.setattr(Config, "is_content_replicated", lambda *_: is_shared)
     storage.end(), storage.begin()
     child, now, up = storage.child, int(time.time()), DialogState.CONFIRMED_NA
-    for number, (name, node, began, written) in enumerate(CALLS):
+    for number, (name, node, started_at, written) in enumerate(CALLS):
         record = DialogRecord(dialog_key(name.encode(), b"a"), node, 1, number, state=up)
         record.owner_node, record.version = node, record_version_for_time(now + written)
-        record.created_ms = record.answered_ms = (now + began) * 1_000
+        record.created_ms = record.answered_ms = (now + started_at) * 1_000
         record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
         record.flags = FLAG_OPTIONS_PING_CALLER
         record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
@@ -1235,8 +1250,8 @@ def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
     for column in calls[-1]:
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT NOT NULL DEFAULT 'none'")
     storage.advance()
-    found = storage.execute("SELECT account, rate FROM acc ORDER BY id")
-    assert found == [(call.get("account", "none"), call.get("rate", "none")) for call in calls]
+    results = storage.execute("SELECT account, rate FROM acc ORDER BY id")
+    assert results == [(call.get("account", "none"), call.get("rate", "none")) for call in calls]
 
 
 def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
@@ -1288,39 +1303,39 @@ def test_added_cdr_columns_get_fields_despite_same_named_variables(storage, reco
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} CHAR(4)")
     end_call(records, 1, hung_up="caller", start=1.9, duration=1.001, variables={"code": "x"})
     storage.advance()
-    began = time.strftime("%F %T", time.localtime(1))
-    found = storage.execute("SELECT hung_up, code, ms_duration, created FROM acc")
-    assert found == [("call", "200", 1_001, began)]
+    started_at = time.strftime("%F %T", time.localtime(1))
+    results = storage.execute("SELECT hung_up, code, ms_duration, created FROM acc")
+    assert results == [("call", "200", 1_001, started_at)]
 
 
 def test_structured_cdr_field_is_stored_as_json(storage, records):
     for column in ("profiles", "media"):
         storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT")
     end_call(records, 1, profiles=[["caller", "alice"]], media={"lost": 2}), storage.advance()
-    found = storage.execute("SELECT profiles, media FROM acc")
-    assert found == [('[["caller","alice"]]', '{"lost":2}')]
+    results = storage.execute("SELECT profiles, media FROM acc")
+    assert results == [('[["caller","alice"]]', '{"lost":2}')]
 
 
 def test_characters_rejected_by_acc_table_do_not_block_cdrs(storage, records):
     """The callee chooses the reason phrase, and OpenSIPS tables are often in latin1."""
-    judge = "WHEN instr(CAST(NEW.sip_reason AS BLOB), x'00') OR NEW.sip_reason GLOB '*[^ -~]*'"
-    judge += " BEGIN SELECT RAISE(ABORT, 'no'); END"
-    storage.execute(f"CREATE TRIGGER judge BEFORE INSERT ON acc {judge}")
+    trigger = "WHEN instr(CAST(NEW.sip_reason AS BLOB), x'00') OR NEW.sip_reason GLOB '*[^ -~]*'"
+    trigger += " BEGIN SELECT RAISE(ABORT, 'no'); END"
+    storage.execute(f"CREATE TRIGGER judge BEFORE INSERT ON acc {trigger}")
     phrases = ["\N{MUSHROOM}" * 9, "a\0b\0", "OK"]
     for number, phrase in enumerate(phrases):
         end_call(records, number, phrase=phrase), storage.advance(1)
-    asked = "SELECT sip_reason FROM acc ORDER BY id"
-    found = [[row[0] for row in storage.execute(asked, database=n)] for n in (0, 1)]
-    assert found == [[(r"\U0001f344" * 9)[:32], r"a\x00b\x00", "OK"], phrases]
+    sql = "SELECT sip_reason FROM acc ORDER BY id"
+    results = [[row[0] for row in storage.execute(sql, database=n)] for n in (0, 1)]
+    assert results == [[(r"\U0001f344" * 9)[:32], r"a\x00b\x00", "OK"], phrases]
 
 
 def test_old_cdr_file_is_never_read_twice(storage, records):
-    old, reached, missed = (records.with_suffix(f".jsonl.{n}") for n in (3, 2, 1))
+    old, current, missed = (records.with_suffix(f".jsonl.{n}") for n in (3, 2, 1))
     end_call(old, 1), end_call(records, 2), storage.advance(1)
-    records.rename(reached).write_bytes(b"\x1f\x8b")  # compressed
+    records.rename(current).write_bytes(b"\x1f\x8b")  # compressed
     end_call(missed, 3), end_call(records, 4)
     storage.end(), storage.begin(), storage.advance(1)
-    records.rename(reached)
+    records.rename(current)
     os.utime(old, (time.time() + 9, time.time() + 9))  # as in a fresh copy
     end_call(records, 0), storage.advance(1)  # the clock was set back
     storage.execute("DELETE FROM sipherd_accounted WHERE id != 7")  # as left by earlier versions
@@ -1339,8 +1354,8 @@ def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch
                 orjson.dumps(detail | {"did": n, "call_id": n}) + b"\n" for n in calls
             )
         storage.advance(seconds)
-        asked = "SELECT callid FROM missed_calls ORDER BY id"
-        return ["".join(row[0] for row in storage.execute(asked, database=n)) for n in (0, 1)]
+        sql = "SELECT callid FROM missed_calls ORDER BY id"
+        return ["".join(row[0] for row in storage.execute(sql, database=n)) for n in (0, 1)]
 
     storage.advance()  # there is no file yet
     assert after(1, "12345") == ["12345", "12345"]
@@ -1350,9 +1365,11 @@ def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch
     storage.execute("ALTER TABLE gone RENAME TO acc", database=1)
     assert [after(29, "8"), after(1)] == [["12345678", "123456"], ["12345678", "12345678"]]
     columns = "DISTINCT method, from_tag, to_tag, sip_code, sip_reason, setuptime, created, time"
-    began, ended = (time.strftime("%F %T", time.localtime(detail[at])) for at in ("start", "end"))
+    started_at, ended = (
+        time.strftime("%F %T", time.localtime(detail[at])) for at in ("start", "end")
+    )
     assert storage.execute(f"SELECT {columns} FROM missed_calls") == [
-        ("INVITE", "a", "b", "486", "Busy Here", 7, began, ended)
+        ("INVITE", "a", "b", "486", "Busy Here", 7, started_at, ended)
     ]
     assert storage.users("acc", "id") == set()
 
@@ -1393,33 +1410,42 @@ def test_process_polls_even_without_wakeups(storage):
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "auth": True}])
 def test_register_response_reflects_database_result(storage, lines):
-    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+    source = Address.parse(b"127.0.0.1", 5070).sockaddr
 
-    def answer(user: str, *said: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
-        request = build_register(user, 5071, *said, agent=agent, domain="new.example")
-        (part,) = storage.query_parts(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+    def register_result(
+        user: str, *arguments: int, agent: str = "x"
+    ) -> tuple[int, list[bytes | None]]:
+        request = build_register(user, 5071, *arguments, agent=agent, domain="new.example")
+        (part,) = storage.query_parts(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         return part.status, [row[0] for row in part.rows]
 
     storage.child.tables.access_tables.row_lists.publish_rows(
         DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
     )
-    assert answer("alice") == answer("bob", agent="Café") == (QueryStatus.ANSWERED, [b"200"])
+    assert (
+        register_result("alice")
+        == register_result("bob", agent="Café")
+        == (QueryStatus.ANSWERED, [b"200"])
+    )
     assert storage.users(column="domain || user_agent") == {"new.examplex", "new.exampleCafé"}
-    assert answer("alice", 2, 0) == (QueryStatus.ANSWERED, [b"200"])
+    assert register_result("alice", 2, 0) == (QueryStatus.ANSWERED, [b"200"])
     assert storage.users() == {"bob"}
     storage.reject_rows("carol")
-    assert answer("carol") == (QueryStatus.ANSWERED, [b"500"])
+    assert register_result("carol") == (QueryStatus.ANSWERED, [b"500"])
     storage.reject_rows("Büro", "user_agent")  # as if the database supported only ASCII
-    assert answer("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
+    assert register_result("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
     assert storage.child.tables.process_table.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
-    assert answer("bob", 2) == (QueryStatus.FAILED, [])
+    assert register_result("bob", 2) == (QueryStatus.FAILED, [])
     assert storage.query_parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.FAILED
     for number in (0, 1):
         storage.query(QueryKind.SET_DATABASE, number, 0, 0)
-    assert answer("bob", 3) == (QueryStatus.UNAVAILABLE, [])
-    assert storage.query_parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.UNAVAILABLE
+    assert register_result("bob", 3) == (QueryStatus.UNAVAILABLE, [])
+    assert (
+        storage.query_parts(QueryKind.LOOKUP, b"bob@new.example")[0].status
+        == QueryStatus.UNAVAILABLE
+    )
     assert storage.query_parts(QueryKind.DOMAINS)[0].status == QueryStatus.UNAVAILABLE
     for event_ in ("register failed", "lookup failed", "expired rows not deleted"):
         assert any(f'{event_} error="no such table: location"' in line for line in lines)
@@ -1521,7 +1547,9 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     with pytest.raises(DatabaseUnavailable):
         storage.process.database_set.fetch_rows(text("SELECT 1"))
     assert storage.query_parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
-    assert storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
+    assert (
+        storage.query_parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
+    )
     assert storage.query_parts(QueryKind.LOOKUP, b"for another mode") == []
     monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
     (part,) = storage.query_parts(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
@@ -1579,15 +1607,15 @@ def test_flush_fails_when_all_databases_fail(storage, table):
 def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkeypatch):
     """For dialogs, one database is enough."""
     storage.play()
-    stores, now, found = storage.process.database_set, int(time.time()), []
+    stores, now, results = storage.process.database_set, int(time.time()), []
     longest = storage.child.config.max_registration_seconds
     for number, store in enumerate(stores.mirrored_databases):
         for mirror in store.mirrors:
             mirror.last_fully_written_at = now - 500 * number
     for later in (0, longest):
         settled_at = stores.tombstone_purge_version_by_table(now + later)
-        found.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
-    told = record_version_for_time(now - UNCOMMITTED_CHANGE_MARGIN_S)
+        results.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
+    cutoff = record_version_for_time(now - UNCOMMITTED_CHANGE_MARGIN_S)
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
     stores.all_changes_queued_up_to_time = 0
@@ -1598,9 +1626,9 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     assert read == [(1, False), (1, False), (0, True)], (
         "not reported as complete while changes remain"
     )
-    assert found == [
-        [record_version_for_time(now - 500 - UNCOMMITTED_CHANGE_MARGIN_S), told],
-        [record_version_for_time(now), told],
+    assert results == [
+        [record_version_for_time(now - 500 - UNCOMMITTED_CHANGE_MARGIN_S), cutoff],
+        [record_version_for_time(now), cutoff],
     ]
     longest = storage.child.config.dialog.default_timeout
     assert stores.tombstone_purge_version_by_table(now + longest)[
@@ -1620,30 +1648,30 @@ def test_status_shows_state_of_each_database(storage):
         | {"error": "no such table: location"},
         {**well, "url": urls[1], "state": "up", "in_use": True, "current": True},
     ]
-    named = ("mode", "policy", "loaded", "away", "tables", "pending", "written", "lists")
-    shown = [storage.status[name] for name in named]
-    assert shown == [WRITE_THROUGH, "failover", True, False, [LOCATION], 0, True, True]
-    breaker, found = storage.process.database_set.mirrored_databases[0].database.breaker, []
+    field_names = ("mode", "policy", "loaded", "away", "tables", "pending", "written", "lists")
+    listed = [storage.status[name] for name in field_names]
+    assert listed == [WRITE_THROUGH, "failover", True, False, [LOCATION], 0, True, True]
+    breaker, results = storage.process.database_set.mirrored_databases[0].database.breaker, []
     breaker.retry_at = inf
     for again in (b"0", b"1"):
         query = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
         storage.process.handle_db_set_command(query)
-        found.append(breaker.retry_at)
-    assert found == [inf, 0.0], "retried at once only on request"
+        results.append(breaker.retry_at)
+    assert results == [inf, 0.0], "retried at once only on request"
     breaker.record_success(), storage.process.publish_status()
     assert storage.status["databases"][0]["state"] == "up"
 
 
-@pytest.mark.parametrize(("settings", "told_by"), [({}, 0), ({"policy": "parallel"}, 1)])
-def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
+@pytest.mark.parametrize(("settings", "delay"), [({}, 0), ({"policy": "parallel"}, 1)])
+def test_removal_by_another_node_is_applied_within_a_second(storage, delay):
     storage.play()
     storage.register("a"), storage.play(1)
-    mirror, now = storage.process.database_set.mirrored_tables[told_by], int(time.time())
-    gone = make_binding_tombstone(phone(b"sip:a@h"), now, 8)
-    gone.version = record_version_for_time(now + 2)
-    told = [(b"a@example.com", gone)]
+    mirror, now = storage.process.database_set.mirrored_tables[delay], int(time.time())
+    tombstone = make_binding_tombstone(phone(b"sip:a@h"), now, 8)
+    tombstone.version = record_version_for_time(now + 2)
+    removals = [(b"a@example.com", tombstone)]
     mirror.database.run_in_transaction(
-        lambda connection: mirror.tombstone_table.write(connection, told)
+        lambda connection: mirror.tombstone_table.write(connection, removals)
     )
     assert storage.play(0.5)[0] == storage.play(0.1)[0] == {"a"}
     storage.play(0.5)
@@ -1651,7 +1679,7 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
 
 
 @pytest.mark.parametrize(
-    ("settings", "end", "leaves", "noted"),
+    ("settings", "end", "leaves", "marked_nodes"),
     [
         ({"policy": "failover"}, "stop_fd", True, [{7}, set()]),
         ({"policy": "parallel", "mode": WRITE_BACK}, "supervisor_liveness_fd", True, [{7}, {7}]),
@@ -1659,7 +1687,7 @@ def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
     ],
 )
 def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
-    storage, monkeypatch, end, leaves, noted
+    storage, monkeypatch, end, leaves, marked_nodes
 ):
     """The marker means that rows missing later were removed; it is omitted if a worker remains."""
     child, watched, slept = storage.child, [], []
@@ -1683,19 +1711,24 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     poll = SimpleNamespace(register=lambda fd, _: watched.append(fd), poll=sleep)
     monkeypatch.setattr(select, "poll", lambda: poll)
     assert storage.process.serve() == 0
-    assert slept == [(0, False), (1_000 * MAX_IDLE_SLEEP_S, child.config.storage.mode == WRITE_THROUGH)]
+    assert slept == [
+        (0, False),
+        (1_000 * MAX_IDLE_SLEEP_S, child.config.storage.mode == WRITE_THROUGH),
+    ]
     phones = {"before", "a"}
     second = phones if child.config.storage.policy == "parallel" else set()
     assert [storage.users(database=number) for number in (0, 1)] == [phones, second]
-    assert [storage.users("sipherd_removed", "id", database=number) for number in (0, 1)] == noted
+    assert [
+        storage.users("sipherd_removed", "id", database=number) for number in (0, 1)
+    ] == marked_nodes
     assert (last_shutdown(child.tables.location)[0] > 0) == leaves
 
 
 def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     child, done, tables = storage.child, [], storage.child.tables
     storage.play()
-    bell = storage.process.wake_fd = os.eventfd(1, os.EFD_NONBLOCK)
-    events = iter(([(bell, select.POLLIN)], [(child.stop_fd, select.POLLIN)]))
+    eventfd = storage.process.wake_fd = os.eventfd(1, os.EFD_NONBLOCK)
+    events = iter(([(eventfd, select.POLLIN)], [(child.stop_fd, select.POLLIN)]))
 
     def sleep(_: float) -> list[tuple[int, int]]:
         done.append("sleep")
@@ -1712,8 +1745,8 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     assert not tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER)
     # the eventfd must be drained, or the process would never sleep again
     with pytest.raises(BlockingIOError):
-        os.eventfd_read(bell)
-    os.close(bell)
+        os.eventfd_read(eventfd)
+    os.close(eventfd)
 
 
 @pytest.mark.parametrize(
@@ -1734,7 +1767,10 @@ def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
 @pytest.mark.parametrize(
     ("settings", "changed"),
     [
-        ({"mode": "single-instance-no-db", "calls": "realtime"}, ("storage", "mode", WRITE_THROUGH)),
+        (
+            {"mode": "single-instance-no-db", "calls": "realtime"},
+            ("storage", "mode", WRITE_THROUGH),
+        ),
         ({}, ("dialog", "db_mode", "realtime")),
     ],
 )
@@ -1755,19 +1791,19 @@ def test_newly_stored_table_is_not_treated_as_deleted(storage, changed):
 def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
     """The previous holder of the address has written rows. Cluster peers replicate them instead."""
     storage.play()
-    child, arrivals, found = storage.child, storage.process.virtual_ip_takeover_watcher, []
+    child, arrivals, results = storage.child, storage.process.virtual_ip_takeover_watcher, []
     phone = "VALUES (?, 'example.com', 'sip:a@b', ?, '2026-01-01 00:00:00')"
     insert = f"INSERT INTO location (username, domain, contact, expires, last_modified) {phone}"
     listen = Config.model_validate({"listen": {"udp": ["127.0.0.1:5060", "127.0.0.2:5060"]}}).listen
     child.config = child.config.model_copy(update={"listen": listen})
-    for number, gone in enumerate(("", "127.0.0.2", "", "")):
+    for number, absent_ip in enumerate(("", "127.0.0.2", "", "")):
         storage.execute(insert, f"u{number}", int(time.time()) + 600, database=number % 2)
-        arrivals._address_watcher.table.has_address = lambda address, gone=gone: (
-            str(address) != gone
+        arrivals._address_watcher.table.has_address = lambda address, absent_ip=absent_ip: (
+            str(address) != absent_ip
         )
         storage.play(1)
-        found.append(child.tables.location.count)
-    assert found == [0, 0, 3, 3]
+        results.append(child.tables.location.count)
+    assert results == [0, 0, 3, 3]
     assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
     monkeypatch.setattr(Config, "is_content_replicated", lambda *_: True)
     assert (
@@ -1787,8 +1823,8 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
     storage.child.tables.storage_queries.push(0, b"", 0, b"a last query")
     storage.process.shut_down()
-    (told,) = (line for line in lines if "changes not written" in line)
-    assert ("records=3" in told, storage.child.tables.storage_queries.is_empty) == (True, True)
+    (logged,) = (line for line in lines if "changes not written" in line)
+    assert ("records=3" in logged, storage.child.tables.storage_queries.is_empty) == (True, True)
     assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], (
         "the database files are closed"
     )
@@ -1804,57 +1840,60 @@ def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
 def test_expiry_event_has_domain_of_its_user(storage):
-    here, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
+    source, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
     for port, domain in enumerate(("example.com", "b.example"), 5071):
         storage.query(
             QueryKind.REGISTER,
             build_register("alice", port, domain=domain),
-            here,
+            source,
             b"127.0.0.1:5060",
         )
     storage.execute("UPDATE location SET expires = 1"), events.pop_batch(9), storage.advance(11)
-    told = {HistoryEvent.decode(data).user for *_, data in events.pop_batch(9)}
-    assert told == {b"alice@example.com", b"alice@b.example"}
+    users = {HistoryEvent.decode(data).user for *_, data in events.pop_batch(9)}
+    assert users == {b"alice@example.com", b"alice@b.example"}
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
     """Any caller can dial such characters, and OpenSIPS tables are often in latin1."""
     storage.fail("location.username =", 1267)
-    found = storage.query_parts(QueryKind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
-    assert found == [QueryResultPart(0, QueryStatus.ANSWERED, False, [])]
+    results = storage.query_parts(QueryKind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
+    assert results == [QueryResultPart(0, QueryStatus.ANSWERED, False, [])]
     assert not any("lookup failed" in line for line in lines)
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
-    here, began = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
+    source, started_at = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
     storage.process.database_set.databases[1].breaker.is_enabled = False
     failing = storage.fail("localtime", 2006)
     storage.advance(), failing.clear()
     storage.process.database_set.databases[0].on_success()
     storage.query(
-        QueryKind.REGISTER, build_register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060"
+        QueryKind.REGISTER,
+        build_register("a", 5071, domain="example.com"),
+        source,
+        b"127.0.0.1:5060",
     )
-    assert min(storage.users(column="last_modified")) >= began
+    assert min(storage.users(column="last_modified")) >= started_at
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_only_register_locks_rows_and_wildcard_removes_all(storage):
-    here, locks = Address.parse(b"127.0.0.1", 5070).sockaddr, []
+    source, locks = Address.parse(b"127.0.0.1", 5070).sockaddr, []
 
-    def note(_: Any, statement: Any, *__: Any) -> None:
+    def record_lock(_: Any, statement: Any, *__: Any) -> None:
         if statement.is_select:
             locks.append("FOR UPDATE" in str(statement))  # the clause is not sent to SQLite
 
     storage.advance()
-    event.listen(storage.process.database_set.databases[0].engine, "before_execute", note)
+    event.listen(storage.process.database_set.databases[0].engine, "before_execute", record_lock)
     requests = [
         build_register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)
     ]
     for request, rows in zip(requests, (1, 2, 0), strict=True):
-        asked = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
-        storage.query(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
+        wildcard = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
+        storage.query(QueryKind.REGISTER, wildcard, source, b"127.0.0.1:5060")
         assert len(storage.users(column="contact")) == rows
     storage.query(QueryKind.LOOKUP, b"a@example.com")
     assert locks == [True, True, True, False]

@@ -42,9 +42,9 @@ def change(url: str, statement: str) -> None:
 
 
 def hashes(password: bytes, realm: bytes = b"example.com") -> list[str]:
-    made = (*compute_all_ha1s(b"bob", realm, password),)
+    ha1s = (*compute_all_ha1s(b"bob", realm, password),)
     full = compute_ha1(0, b"bob@example.com", realm, password)
-    return [each.decode() for each in (*made, full)]
+    return [each.decode() for each in (*ha1s, full)]
 
 
 def test_password_change_by_other_tool_clears_old_hashes(url: str) -> None:
@@ -73,9 +73,9 @@ def test_new_database_file_is_private_to_directory_owner(tmp_path: Path) -> None
     owner = (os.geteuid(), directory.stat().st_gid) if os.geteuid() else (65_534, 65_533)
     os.chown(directory, *owner)
     setup.upgrade_tables(f"sqlite:///{directory}/two.db")
-    made = (directory / "two.db").stat()
-    assert (made.st_uid, made.st_gid) == owner
-    assert (directory.stat().st_mode | made.st_mode) & 0o027 == 0
+    status = (directory / "two.db").stat()
+    assert (status.st_uid, status.st_gid) == owner
+    assert (directory.stat().st_mode | status.st_mode) & 0o027 == 0
 
 
 def test_schema_of_other_version_is_reported_only_if_unusable(url: str) -> None:
@@ -112,8 +112,10 @@ def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> N
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES {rows}")
     lines = setup.list_record_checksums(url, ["uri"])
     assert lines == sorted(lines)
-    here, there = setup.parse_record_listing(lines), setup.parse_record_listing(lines[1:])
-    assert setup.diff_record_listings(here, there) == ["uri u example.com 36: only on this node"]
+    full, partial_listing = setup.parse_record_listing(lines), setup.parse_record_listing(lines[1:])
+    assert setup.diff_record_listings(full, partial_listing) == [
+        "uri u example.com 36: only on this node"
+    ]
 
 
 def test_trigger_is_not_created_when_column_is_missing(url: str) -> None:
@@ -125,12 +127,12 @@ def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
     change(url, "CREATE TABLE uri (own TEXT, username CHAR(9))")
     with create_engine(url).connect() as connection:
         connection.dialect.name = "mysql"  # MySQL enforces declared column sizes
-        (words,) = (
+        (message,) = (
             problem
             for problem in setup._schema_problems(connection)
             if not problem.endswith("missing")
         )
-    assert words == "column uri.username holds 9 characters but needs 64"
+    assert message == "column uri.username holds 9 characters but needs 64"
 
 
 def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -> None:
@@ -147,7 +149,7 @@ def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -
 
 
 @pytest.mark.parametrize(
-    ("user", "found"),
+    ("user", "expected"),
     [
         ("bob", ("bob", "example.com")),
         ("sip:bob@Example.ORG", ("bob", "example.org")),
@@ -157,14 +159,14 @@ def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -
         ("bob@Elsewhere.net.", ("bob", "elsewhere.net")),
     ],
 )
-def test_user_argument_is_split_into_name_and_domain(user: str, found: tuple[str, str]) -> None:
-    assert parse_user_at_domain(user, ("192.0.2.1", "example.com", "example.org")) == found
+def test_user_argument_is_split_into_name_and_domain(user: str, expected: tuple[str, str]) -> None:
+    assert parse_user_at_domain(user, ("192.0.2.1", "example.com", "example.org")) == expected
 
 
 def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
     setup.create_tables(url)
-    odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
-    for user in ("", "@example.com", "a@", *odd, "ü" * (MAX_AOR_BYTES // 2 + 1)):
+    invalid = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
+    for user in ("", "@example.com", "a@", *invalid, "ü" * (MAX_AOR_BYTES // 2 + 1)):
         with pytest.raises(SipherdError, match=r"is not a valid user|is not allowed in a SIP user"):
             parse_user_at_domain(user, ("example.com",))
     assert parse_user_at_domain("a" * MAX_AOR_BYTES, ("example.com",)) == (

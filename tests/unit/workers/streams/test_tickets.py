@@ -22,11 +22,11 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def server_context(
-    directory: Path, key: bytes, asks: ssl.VerifyMode = ssl.CERT_NONE
+    directory: Path, key: bytes, verify_mode: ssl.VerifyMode = ssl.CERT_NONE
 ) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(directory / "server.crt", directory / "server.key")
-    context.verify_mode = asks
+    context.verify_mode = verify_mode
     assert set_session_ticket_key([context], key)
     return context
 
@@ -34,9 +34,9 @@ def server_context(
 def test_session_resumes_on_any_context_with_same_ticket_key(directory):
     """Sessions are not resumed when the server requests client certificates."""
     key, phone, reused = os.urandom(TLS_TICKET_KEY_BYTES), phone_context(), []
-    for asks in (ssl.CERT_NONE, ssl.CERT_OPTIONAL):
-        session = handshake(server_context(directory, key, asks), phone).session
+    for verify_mode in (ssl.CERT_NONE, ssl.CERT_OPTIONAL):
+        session = handshake(server_context(directory, key, verify_mode), phone).session
         for shared in (key, os.urandom(TLS_TICKET_KEY_BYTES)):
-            met = handshake(server_context(directory, shared, asks), phone, session)
+            met = handshake(server_context(directory, shared, verify_mode), phone, session)
             reused.append(met.session_reused)
     assert reused == [True, False, False, False]

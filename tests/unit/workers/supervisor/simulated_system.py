@@ -59,7 +59,9 @@ class Machine:
 
     def kill(self, pid: int, number: int) -> None:
         self.sent.append((pid, number))
-        if number == signal.SIGKILL or (not self.ignoring_signals and number != signals.DUMP_STACK_SIGNAL):
+        if number == signal.SIGKILL or (
+            not self.ignoring_signals and number != signals.DUMP_STACK_SIGNAL
+        ):
             self.end(pid, None, number)
 
     def restore_normal_priority(self, pid: int) -> None:
@@ -73,7 +75,7 @@ class Machine:
         ended.extend(self.ended)
         self.ended = []
 
-    def wait(self, timeout_s: float | None, found: deque[int]) -> None:
+    def wait(self, timeout_s: float | None, signals: deque[int]) -> None:
         assert timeout_s is not None
         self.waits += 1
         if self.waits >= MAX_WAITS:
@@ -83,7 +85,7 @@ class Machine:
         elif not self.ended:  # a child's exit wakes the supervisor immediately
             self.clock += max(timeout_s, 0.001)
         self.at_each_wait()
-        found.extend(self.signals)
+        signals.extend(self.signals)
         self.signals = []
 
 
@@ -165,7 +167,7 @@ class FakeResources:
     def store_sockets_in_systemd(self) -> None:
         self.done["sockets kept"] += 1
 
-    def allocate_for_workers(self, endpoints: Any, places: list[int]) -> None:
+    def allocate_for_workers(self, endpoints: Any, indexes: list[int]) -> None:
         if self.no_room:
             raise SocketError("udp 192.0.2.1:5060 cannot be bound.")
 
@@ -181,8 +183,8 @@ class FakeResources:
     def apply_revision(self, revision: Any) -> None:
         self.config = revision.config
 
-    def read_ready_pids(self, found: set[int]) -> None:
-        found |= self.up
+    def read_ready_pids(self, ready: set[int]) -> None:
+        ready |= self.up
         self.up = set()
 
 
@@ -304,32 +306,32 @@ class System:
         if slot.generation in self.failing:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
-        order, place = self.worker_table.get_command(slot.index), slot.index
+        order, index = self.worker_table.get_command(slot.index), slot.index
         self.property.rows.heartbeats[slot.row] += 1
         if slot.pid not in self.mute:
             self.property.up.add(slot.pid)
         elif order not in {WorkerCommand.NO_WORKER, WorkerCommand.INITIALIZE}:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
-        board = self.property.config_reload_state
-        board.report_prepare_result(slot.row, board.proposed_revision_number, True)
+        reload_state = self.property.config_reload_state
+        reload_state.report_prepare_result(slot.row, reload_state.proposed_revision_number, True)
         if order is WorkerCommand.EXIT and slot.generation in self.lingering:
             return
         if order is WorkerCommand.EXIT:
             self.machine.end(slot.pid, ExitCode.OK)
         elif order is WorkerCommand.INITIALIZE:
             if slot.generation not in self.reluctant:
-                self.worker_table.report_phase(place, WorkerPhase.READY)
+                self.worker_table.report_phase(index, WorkerPhase.READY)
         elif order is WorkerCommand.SERVE:
-            self.worker_table.report_phase(place, WorkerPhase.SERVING)
+            self.worker_table.report_phase(index, WorkerPhase.SERVING)
         else:
-            live = self.calls.get(place, 0)
+            live = self.calls.get(index, 0)
             self.worker_table.report_phase(
-                place, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
+                index, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
             )
-        if 0 < self.worker_table.acknowledged_version(place) < self.worker_table.version:
+        if 0 < self.worker_table.acknowledged_version(index) < self.worker_table.version:
             os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
-        self.worker_table.acknowledge_version(place, self.worker_table.version)
+        self.worker_table.acknowledge_version(index, self.worker_table.version)
 
     def assert_sockets_are_read(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""

@@ -27,9 +27,9 @@ OTHER: Final = Endpoint("127.0.0.2", 5060)
 
 @pytest.fixture
 def system() -> Iterator[System]:
-    made = System()
-    yield made
-    made.world.close()
+    instance = System()
+    yield instance
+    instance.world.close()
 
 
 def worker_indexes_of(system: System) -> list[int]:
@@ -43,8 +43,14 @@ def test_worker_count_is_clamped_to_valid_range(system):
 
 
 def test_single_worker_is_replaced_like_several(system):
-    less, more = system.send(signal.SIGTTOU), system.send(signal.SIGTTIN)
-    script = [less, *system.passes(9), more, *system.passes(9), system.send(signal.SIGTERM)]
+    remove_worker, more = system.send(signal.SIGTTOU), system.send(signal.SIGTTIN)
+    script = [
+        remove_worker,
+        *system.passes(9),
+        more,
+        *system.passes(9),
+        system.send(signal.SIGTERM),
+    ]
     assert system.run(*script) == 0
     assert (len(worker_indexes_of(system)), system.count_logged("workers starting")) == (2, 2)
 
@@ -82,9 +88,13 @@ def test_worker_that_exits_during_handover_is_replaced(system):
 
 def revision(count: int | None, *endpoints: Endpoint) -> ConfigRevision:
     listen = SimpleNamespace(udp=endpoints)
-    said = frozenset() if count is None else frozenset({"udp"})
+    fields_set = frozenset() if count is None else frozenset({"udp"})
     workers = SimpleNamespace(
-        udp=count, model_fields_set=said, slow_seconds=3.0, hang_seconds=10.0, drain_seconds=20.0
+        udp=count,
+        model_fields_set=fields_set,
+        slow_seconds=3.0,
+        hang_seconds=10.0,
+        drain_seconds=20.0,
     )
     limits = SimpleNamespace(timer_c_seconds=181)
     return ConfigRevision(
@@ -129,18 +139,20 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
 
 def test_signal_storm_leaves_limited_number_of_generations(system):
     system.calls = dict.fromkeys(range(MAX_WORKER_SLOTS), 1)
-    most = 0
+    peak = 0
 
-    def look() -> None:
-        nonlocal most
-        most = max(most, len(system.generations.draining))
+    def observe() -> None:
+        nonlocal peak
+        peak = max(peak, len(system.generations.draining))
 
-    pause = [*system.passes(1), look]
+    pause = [*system.passes(1), observe]
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
     assert system.run(*storm, system.send(signal.SIGTERM)) == 0
-    assert most == MAX_DRAINING_GENERATIONS
-    gone = [line for line in system.property.count_logged if line.startswith("old workers exited")]
-    assert gone[:20] == [f"old workers exited {{'generation': {n}}}" for n in range(1, 21)]
+    assert peak == MAX_DRAINING_GENERATIONS
+    exited = [
+        line for line in system.property.count_logged if line.startswith("old workers exited")
+    ]
+    assert exited[:20] == [f"old workers exited {{'generation': {n}}}" for n in range(1, 21)]
 
 
 def test_new_generation_starts_only_with_space_for_maximum_workers(system):
@@ -159,8 +171,8 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     def reload(*hosts: int) -> list[Any]:
         expected = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
         write = lambda: setattr(system, "verdict", expected)  # noqa: E731
-        look = lambda: read.append(system.worker_table.retained_listeners(2))  # noqa: E731
-        return [write, system.send(signal.SIGHUP), *system.passes(2), look]
+        observe = lambda: read.append(system.worker_table.retained_listeners(2))  # noqa: E731
+        return [write, system.send(signal.SIGHUP), *system.passes(2), observe]
 
     read: list[int] = []
     system.calls = dict.fromkeys(range(MAX_WORKER_SLOTS), 1)
@@ -178,10 +190,24 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
 
 
 def test_call_at_old_worker_may_ring_until_timer_c(system):
-    system.property.config.limits.timer_c_seconds, system.calls, gone = 30, {1: 1}, []
-    look = [*system.passes(2), lambda: gone.append(system.count_logged("old workers exited"))]
-    script = [system.send(signal.SIGTTIN), *look, system.world.later(85), *look, *look, *look]
-    assert (system.run(*script, system.send(signal.SIGTERM)), gone[:2], gone[3]) == (0, [0, 0], 1)
+    system.property.config.limits.timer_c_seconds, system.calls, exit_counts = 30, {1: 1}, []
+    observe = [
+        *system.passes(2),
+        lambda: exit_counts.append(system.count_logged("old workers exited")),
+    ]
+    script = [
+        system.send(signal.SIGTTIN),
+        *observe,
+        system.world.later(85),
+        *observe,
+        *observe,
+        *observe,
+    ]
+    assert (system.run(*script, system.send(signal.SIGTERM)), exit_counts[:2], exit_counts[3]) == (
+        0,
+        [0, 0],
+        1,
+    )
 
 
 def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
@@ -216,18 +242,20 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
 
 def test_exited_workers_leak_no_descriptors(system):
     fds: list[int] = []
-    note = lambda: fds.extend(system.world.stop_fds)  # noqa: E731
+    record_fds = lambda: fds.extend(system.world.stop_fds)  # noqa: E731
     more, stop = system.send(signal.SIGTTIN), system.send(signal.SIGTERM)
-    assert system.run(note, more, *system.passes(3), stop) == 0
+    assert system.run(record_fds, more, *system.passes(3), stop) == 0
     assert [*map(is_open, fds)] == [True, False, False]
 
 
 def test_sigterm_drains_calls_until_drain_timeout():
-    away = "192.0.2.1"  # an address that has moved to another node, so no response could be sent
+    moved_address = (
+        "192.0.2.1"  # an address that has moved to another node, so no response could be sent
+    )
     for host, hang_up_s, expected_s in (
         ("127.0.0.1", 3.0, 3.0),
         ("::1", 100.0, 20.0),
-        (away, 9, 0),
+        (moved_address, 9, 0),
     ):
         system = System()
         system.property.config.listen = ListenSettings(udp=(Endpoint(host, 5060),))
@@ -240,31 +268,31 @@ def test_sigterm_drains_calls_until_drain_timeout():
                 system.calls.clear()
 
         system.machine.at_each_wait = hang_up
-        began = system.machine.clock
+        started_at = system.machine.clock
         assert system.run(system.send(signal.SIGTERM)) == 0
-        assert system.machine.clock - began == pytest.approx(expected_s, abs=0.6)
+        assert system.machine.clock - started_at == pytest.approx(expected_s, abs=0.6)
         system.world.close()
 
 
 def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     """Otherwise requests that the worker has not read yet would get no response."""
-    slots, places = system.generations.serving.slots, system.worker_table
+    slots, worker_table = system.generations.serving.slots, system.worker_table
     for slot in slots:
         slot.pid = 1_000 + slot.index
-        places.report_phase(slot.index, WorkerPhase.EMPTY)
-        places.acknowledge_version(slot.index, places.version)
+        worker_table.report_phase(slot.index, WorkerPhase.EMPTY)
+        worker_table.acknowledge_version(slot.index, worker_table.version)
     assert system.generations.is_drained
-    assert not places.is_stopping
+    assert not worker_table.is_stopping
     system.generations.reject_new_requests(100.0)
-    assert places.is_stopping
-    assert [places.get_command(slot.index) for slot in slots] == [
+    assert worker_table.is_stopping
+    assert [worker_table.get_command(slot.index) for slot in slots] == [
         WorkerCommand.REJECT_NEW_REQUESTS
     ] * 2
     for slot in slots:
         assert not system.generations.is_drained
-        places.acknowledge_version(slot.index, places.version)
+        worker_table.acknowledge_version(slot.index, worker_table.version)
     assert system.generations.is_drained
-    places.report_phase(slots[1].index, WorkerPhase.SERVING)
+    worker_table.report_phase(slots[1].index, WorkerPhase.SERVING)
     assert not system.generations.is_drained
 
 
@@ -292,12 +320,12 @@ def event_step(system: System, event: str) -> None:
 @pytest.mark.parametrize("first", EVENTS)
 def test_every_pair_of_events_at_every_moment(first):
     steps_seen: set[Any] = set()
-    for second, moment in product(SECOND_EVENTS, range(14)):
+    for second, delay_steps in product(SECOND_EVENTS, range(14)):
         system = System()
         system.property.log_output.sink.reopen = lambda: ""
-        system.calls = {0: 1} if moment % 2 else {}
+        system.calls = {0: 1} if delay_steps % 2 else {}
 
-        def look(system: System = system) -> None:
+        def observe(system: System = system) -> None:
             coming = system.generations.starting_generation
             steps_seen.add(coming.state if coming else None)
             steps_seen.update(each.state for each in system.generations.draining)
@@ -307,17 +335,17 @@ def test_every_pair_of_events_at_every_moment(first):
 
         status = system.run(
             lambda system=system: event_step(system, first),
-            *[look] * moment,
+            *[observe] * delay_steps,
             lambda system=system, second=second: event_step(system, second),
-            *[look] * 20,
+            *[observe] * 20,
             hang_up,
             *system.passes(8),
             system.send(signal.SIGTERM),
         )
-        assert status == 0, (second, moment, system.property.count_logged)
-        assert not system.machine.running, (second, moment)
+        assert status == 0, (second, delay_steps, system.property.count_logged)
+        assert not system.machine.running, (second, delay_steps)
         orders = {system.worker_table.get_command(index) for index in range(MAX_WORKER_SLOTS)}
-        assert orders <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, moment)
+        assert orders <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, delay_steps)
         system.world.close()
     gc.collect()  # free the shared memory mappings
     if first == "TTIN":
@@ -334,9 +362,11 @@ class MemoryFaultInjector:
 
     def __init__(self, system: System, fails: int) -> None:
         self.left = fails
-        held = system.property
-        held.tables.worker_table = system.generations._worker_table = self.guarded(system.worker_table)
-        held.tables.shards = self.guarded(held.tables.shards)
+        resources = system.property
+        resources.tables.worker_table = system.generations._worker_table = self.guarded(
+            system.worker_table
+        )
+        resources.tables.shards = self.guarded(resources.tables.shards)
         for name in (
             "allocate_for_workers",
             "close_unused_sockets",
@@ -344,17 +374,17 @@ class MemoryFaultInjector:
             "store_sockets_in_systemd",
             "open_stop_eventfd",
         ):
-            setattr(held, name, self.failing(getattr(held, name)))
+            setattr(resources, name, self.failing(getattr(resources, name)))
         for name in ("info", "notice", "warning"):
-            setattr(held.log, name, self.failing(getattr(held.log, name)))
+            setattr(resources.log, name, self.failing(getattr(resources.log, name)))
         system.machine.fork = self.failing(system.machine.fork)  # type: ignore[method-assign]
 
     def failing(self, call: Any) -> Any:
-        def counted(*args: Any, **named: Any) -> Any:
+        def counted(*args: Any, **options: Any) -> Any:
             self.left -= 1
             if self.left == 0:
                 raise MemoryError
-            return call(*args, **named)
+            return call(*args, **options)
 
         return counted
 
@@ -363,8 +393,8 @@ class MemoryFaultInjector:
 
         class Guarded:
             def __getattr__(self, name: str) -> Any:
-                found = getattr(whole, name)
-                return scarce.failing(found) if callable(found) else found
+                attribute = getattr(whole, name)
+                return scarce.failing(attribute) if callable(attribute) else attribute
 
         return Guarded()
 
@@ -373,23 +403,33 @@ def test_new_generation_takes_over_despite_any_single_failure():
     left = fails = 0
     while left <= 0:
         system, fails = System(), fails + 1
-        found: list[Any] = []
+        observed: list[Any] = []
 
         def begin(system: System = system, fails: int = fails) -> None:
             system.scarce = MemoryFaultInjector(system, fails)
             system.machine.signals.append(signal.SIGTTIN)
 
-        def look(system: System = system, found: list[Any] = found) -> None:
+        def observe(system: System = system, observed: list[Any] = observed) -> None:
             generations, slots = system.generations, system.supervisor.slots
             left = system.scarce.left
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
-            found.append((left, generations.starting_generation, generations.draining, len(slots)))
-            found.append((len(generations.serving.running_slots), pids == {*system.machine.running}))
+            observed.append(
+                (left, generations.starting_generation, generations.draining, len(slots))
+            )
+            observed.append(
+                (len(generations.serving.running_slots), pids == {*system.machine.running})
+            )
 
-        script = [begin, *system.steps(20), *system.passes(20), look, system.send(signal.SIGTERM)]
+        script = [
+            begin,
+            *system.steps(20),
+            *system.passes(20),
+            observe,
+            system.send(signal.SIGTERM),
+        ]
         assert system.run(*script) == 0, fails
-        (left, *rest), serving = found
+        (left, *rest), serving = observed
         assert (rest, serving) == ([None, [], 4], (3, True)), fails
         assert system.property.closed == [True]
         system.world.close()

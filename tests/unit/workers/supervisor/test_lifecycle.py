@@ -75,13 +75,13 @@ class RecordingProxy:
         self._whole, self._names, self._note = whole, names, note
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._whole, name)
+        attribute = getattr(self._whole, name)
         if name not in self._names:
-            return found
+            return attribute
 
         def call(*args: Any) -> Any:
             self._note(name, *args)
-            return found(*args)
+            return attribute(*args)
 
         return call
 
@@ -109,31 +109,37 @@ class RecordedSupervisor(System):
         self.installed_version = ""  # version of the program now installed
         self.is_gone = False
         self.trial_arguments: tuple[Any, ...] = ()  # arguments of the last trial run
-        held, machine, rows = self.property, self.machine, self.property.rows
+        resources, machine, rows = self.property, self.machine, self.property.rows
         for name in RECORDED_RESOURCE_METHODS:
-            setattr(held, name, getattr(RecordingProxy(held, RECORDED_RESOURCE_METHODS, self.record), name))
-        held.count_logged = SimpleNamespace(append=self.record_line)  # type: ignore[assignment]
-        held.systemd_notifier._notify = lambda text, _=(): self.record(
+            setattr(
+                resources,
+                name,
+                getattr(RecordingProxy(resources, RECORDED_RESOURCE_METHODS, self.record), name),
+            )
+        resources.count_logged = SimpleNamespace(append=self.record_line)  # type: ignore[assignment]
+        resources.systemd_notifier._notify = lambda text, _=(): self.record(
             "tell", text.partition("\nMONO")[0]
         )
-        held.tables.worker_table = self.generations._worker_table = RecordingProxy(
+        resources.tables.worker_table = self.generations._worker_table = RecordingProxy(
             self.worker_table, RECORDED_WORKER_TABLE_METHODS, self.record
         )
-        held.tables.shards = RecordingProxy(held.tables.shards, ("distribute_shards",), self.record)
-        held.log_output.forward_child_lines = lambda: self.record("pass on the log")
-        held.tables.process_table = RecordingProxy(rows, ("release_row",), self.record)
+        resources.tables.shards = RecordingProxy(
+            resources.tables.shards, ("distribute_shards",), self.record
+        )
+        resources.log_output.forward_child_lines = lambda: self.record("pass on the log")
+        resources.tables.process_table = RecordingProxy(rows, ("release_row",), self.record)
         self.fork, machine.fork = machine.fork, self.record_fork  # type: ignore[method-assign]
         self.kill, machine.kill = machine.kill, self.record_kill  # type: ignore[method-assign]
         self.end, machine.end = machine.end, self.record_exit  # type: ignore[method-assign]
         machine.restore_normal_priority = lambda pid: self.record("hurry", self.title(pid))  # type: ignore[method-assign]
-        held.log_output.sink.reopen = lambda: "" if self.installed_version else "No space left"
+        resources.log_output.sink.reopen = lambda: "" if self.installed_version else "No space left"
 
-    def record(self, *words: object) -> None:
+    def record(self, *items: object) -> None:
         """Record an action, merging repeats for several worker positions.
 
         Watchdog notifications are left out because they have their own test.
         """
-        name, *rest = map(format_value, words)
+        name, *rest = map(format_value, items)
         last = self.iteration_actions[-1].split(" ") if self.iteration_actions else []
         if name in {"set_command", "init_slot", "set_retained_listeners"} and last[:1] + last[
             2:
@@ -143,15 +149,17 @@ class RecordedSupervisor(System):
         ]:
             self.iteration_actions[-1] = " ".join([name, f"{last[1]}+{rest[0]}", *rest[1:]])
         elif rest != ["WATCHDOG=1"]:
-            self.iteration_actions.append(" ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION"))
+            self.iteration_actions.append(
+                " ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION")
+            )
 
     def record_line(self, line: str) -> None:
         """Record a log line, dropping the repeated "is up" reports of simulated children."""
         event, _, fields = line.partition(" {")
         if event == "process is up":
             event, fields = fields.split("'")[3] + " is up", ""
-        for found, instead in FIELDS:
-            fields = re.sub(found, instead, fields)
+        for pattern, replacement in FIELDS:
+            fields = re.sub(pattern, replacement, fields)
         if event not in self.up:
             self.iteration_actions.append(f"<{event}{fields}>")
         self.up |= {event} if event.endswith(" is up") else set()
@@ -189,7 +197,9 @@ class RecordedSupervisor(System):
             self.record("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
             gauges.clear()
         if self.iteration_actions:
-            self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.iteration_actions)}")
+            self.lines.append(
+                f"{self.machine.clock - 100:.2f}  {'; '.join(self.iteration_actions)}"
+            )
             self.iteration_actions.clear()
         for slot in self.slots:  # children that were asked to stop do so
             if (
@@ -214,12 +224,15 @@ class RecordedSupervisor(System):
         return slot.process_title not in self.hanging and slot.generation not in self.busy
 
     def try_revision(self, pid: int) -> None:
-        name, said = self.trials[pid]
+        name, output = self.trials[pid]
         if name in self.hanging:
             return
         if name == "trial by _exec_dry_run":
             os.write(
-                said, b'{"version": "%b"}' % self.installed_version.encode() if self.installed_version else b"SyntaxError"
+                output,
+                b'{"version": "%b"}' % self.installed_version.encode()
+                if self.installed_version
+                else b"SyntaxError",
             )
             self.machine.end(pid, ExitCode.OK if self.installed_version else ExitCode.CRASHED)
         else:
@@ -240,16 +253,16 @@ class RecordedSupervisor(System):
             else:
                 yield lambda word=word, rest=rest: getattr(self, f"let_{word}")(*rest)
 
-    def let_be(self, how: str, generation: str) -> None:
+    def let_be(self, behaviour: str, generation: str) -> None:
         """Make a generation's workers failing, reluctant, lingering or busy."""
-        getattr(self, how).add(int(generation))
+        getattr(self, behaviour).add(int(generation))
 
     def let_room(self, for_whom: str) -> None:
         """Make binding further addresses fail if `for_whom` is "nobody"."""
         self.property.no_room = for_whom == "nobody"
 
-    def let_talk(self, place: str, calls: str) -> None:
-        self.calls = {**self.calls, int(place): int(calls)}
+    def let_talk(self, index: str, calls: str) -> None:
+        self.calls = {**self.calls, int(index): int(calls)}
 
     def let_die(self, *title: str) -> None:
         slot = next(
@@ -291,8 +304,8 @@ class RecordedSupervisor(System):
         """Change the configuration files to `count` workers listening on `host`."""
         config = SimpleNamespace(**vars(self.property.config))
         config.listen = ListenSettings(udp=(Endpoint(host, 5060),))
-        said = {"udp": int(count), "model_fields_set": {"udp"}}
-        config.workers = SimpleNamespace(**vars(config.workers) | said)
+        fields = {"udp": int(count), "model_fields_set": {"udp"}}
+        config.workers = SimpleNamespace(**vars(config.workers) | fields)
         self.verdict = ConfigRevision(config, marshal.dumps("policy"))  # type: ignore[arg-type]
 
     def let_start(self, count: str, host: str) -> None:
@@ -320,7 +333,7 @@ class RecordedSupervisor(System):
 
     def let_come(self, version: str, lacking: str = "") -> None:
         """Start as if just upgraded from `version`, or rolled back if it is "back"."""
-        known = [
+        known_roles = [
             SimpleNamespace(role=child_slot.role)
             for child_slot in self.slots
             if child_slot.role != lacking
@@ -336,7 +349,7 @@ class RecordedSupervisor(System):
         )
         lineage.current_program_number, lineage.inherited_upgrade_state = (
             2,
-            SimpleNamespace(children=known, rollback_target=before),
+            SimpleNamespace(children=known_roles, rollback_target=before),
         )
         if version == "back":
             os.close(before.revision_board_fd)
@@ -355,19 +368,19 @@ class RecordedSupervisor(System):
                 slot.ready_at = self.machine.clock
 
 
-def over(recorder: RecordedSupervisor, *words: object) -> NoReturn:
-    if words:
-        recorder.record(*words)
+def over(recorder: RecordedSupervisor, *items: object) -> NoReturn:
+    if items:
+        recorder.record(*items)
     raise ScenarioEnded
 
 
-def state_of(_: object, family: ChildProcesses, reload_asked: bool) -> list[str]:
+def state_of(_: object, family: ChildProcesses, is_reload_requested: bool) -> list[str]:
     """Describe the state that an upgrade hands over, as words for the transcript."""
-    living = [
+    running = [
         [slot.process_title for slot in generation.running_slots]
         for generation in family.generations
     ]
-    return ["with", ", ".join(map(format_value, living)), *["and reload"] * reload_asked]
+    return ["with", ", ".join(map(format_value, running)), *["and reload"] * is_reload_requested]
 
 
 @pytest.fixture
@@ -401,15 +414,18 @@ def test_supervisor_actions_match_transcript(
     with suppress(ScenarioEnded):
         recorder.record("end with", recorder.supervisor.run())
     recorder.step_children()
-    counted = [f"{COUNTER_NAME_BY_COLUMN[column]} {n}" for column, n in recorder.property.rows.counts.items()]
+    counted = [
+        f"{COUNTER_NAME_BY_COLUMN[column]} {n}"
+        for column, n in recorder.property.rows.counts.items()
+    ]
     rows = (
         row
         for line in recorder.lines + counted
         for row in wrap(line, 140, subsequent_indent="      ")
     )
-    found = "\n".join([happens, *rows])
+    actual = "\n".join([happens, *rows])
     assert (
-        "end permission" not in found
+        "end permission" not in actual
         or recorder.property.live_upgrade_history.rollback_target is None
     )
-    assert found == recorded(request, RECORDING_FILE, title, text, found)
+    assert actual == recorded(request, RECORDING_FILE, title, text, actual)

@@ -46,9 +46,9 @@ def child_specs(config: Config) -> list[ChildSpec]:
 
 @pytest.fixture(params=sorted(RECORDED.glob("running-*.tar.xz")), ids=lambda path: path.name)
 def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ReleasedServer]:
-    found = ReleasedServer(request.param, tmp_path / "run")
-    yield found
-    found.close()
+    server = ReleasedServer(request.param, tmp_path / "run")
+    yield server
+    server.close()
 
 
 def take_over(
@@ -83,15 +83,15 @@ def test_rollback_state_uses_format_of_released_version(running):
     config = running.config
     resources, family = take_over(running, config, child_specs(config))
     now = build_upgrade_state(resources, family, is_reload_pending=False)
-    back = json.loads(build_rollback_state(now, running.state, "why").to_json())
+    rollback = json.loads(build_rollback_state(now, running.state, "why").to_json())
     form = running.raw_state
-    assert form.keys() <= back.keys()
-    assert all(back[name] == form[name] for name in ("form", "family", "counters", "settings"))
-    assert back["own"]["edition"] == form["before"]["edition"]
-    assert form["files"].keys() <= back["files"].keys()
+    assert form.keys() <= rollback.keys()
+    assert all(rollback[name] == form[name] for name in ("form", "family", "counters", "settings"))
+    assert rollback["own"]["edition"] == form["before"]["edition"]
+    assert form["files"].keys() <= rollback["files"].keys()
     for name in ("events", "pipes", "sockets"):
-        assert back[name].keys() == form[name].keys()
-    for old, new in zip(form["children"], back["children"], strict=True):
+        assert rollback[name].keys() == form[name].keys()
+    for old, new in zip(form["children"], rollback["children"], strict=True):
         assert old.keys() <= new.keys()
         assert (old["role"], old["pid"], old["row"]) == (new["role"], new["pid"], new["row"])
 
@@ -131,9 +131,9 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     now = build_upgrade_state(resources, family, is_reload_pending=False)
     assert "further.state" in now.files
     assert "further" in {child.role for child in now.children}
-    back = build_rollback_state(now, running.state, "why")
-    assert "further" not in {child.role for child in back.children}
-    assert back.counters == running.state.counters
+    rollback = build_rollback_state(now, running.state, "why")
+    assert "further" not in {child.role for child in rollback.children}
+    assert rollback.counters == running.state.counters
 
 
 def test_policy_tables_are_created_by_upgrade_and_inherited(running):

@@ -47,19 +47,19 @@ from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, 
 
 def test_supervisor_applies_new_revision(child):
     """Configured pipes are declared, and all processes use the new log level."""
-    held: Any = SimpleNamespace(config=child.config, tables=child.tables, log_output=child)
+    resources: Any = SimpleNamespace(config=child.config, tables=child.tables, log_output=child)
     settings = {"log": {"level": "error"}, "ratelimit": {"pipes": [{"name": "new", "limit": 3}]}}
     SupervisorResources.apply_revision(
-        held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
+        resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
     assert [pipe[0] for pipe in list_pipes(child.tables.pipes, 1_000)] == [b"new"]
-    assert (child.log_levels.get_level(5), held.policy_bytecode) == (
+    assert (child.log_levels.get_level(5), resources.policy_bytecode) == (
         LEVEL_NUMBER_BY_NAME["error"],
         NEW_CODE,
     )
     child.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"])
     SupervisorResources.apply_revision(
-        held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
+        resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
     assert child.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], (
         "the level set by a command is kept"
@@ -96,8 +96,8 @@ def test_long_list_of_changes_is_truncated():
     config = Config.model_validate({"gateways": {name: {} for name in names}})
     world.request_reload(ConfigRevision(config, NEW_CODE))
     world.poll_children()
-    told = ",".join([*(f"gateways.{name}" for name in names[:50]), "450 more", "policy"])
-    assert ReloadOutcome.read(world.tables.reload_outcome) == (1, 1, 2, told, [])
+    expected = ",".join([*(f"gateways.{name}" for name in names[:50]), "450 more", "policy"])
+    assert ReloadOutcome.read(world.tables.reload_outcome) == (1, 1, 2, expected, [])
 
 
 def test_one_rejecting_child_fails_reload_for_all():
@@ -251,7 +251,7 @@ def test_offer_after_rejected_one_gets_new_number():
 
 
 @pytest.mark.parametrize(
-    ("status", "said", "reasons"),
+    ("status", "output", "reasons"),
     [
         (
             ExitCode.CONFIG_ERROR,
@@ -263,10 +263,10 @@ def test_offer_after_rejected_one_gets_new_number():
         (EXIT_OUT_OF_MEMORY, b"", ["not enough memory to validate the configuration"]),
     ],
 )
-def test_failed_trial_is_logged(status, said, reasons):
+def test_failed_trial_is_logged(status, output, reasons):
     world = World()
     before = {*os.listdir("/proc/self/fd")}
-    world.request_reload(None, status, said)
+    world.request_reload(None, status, output)
     assert (world.rejection_reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
     assert world.config_reload_state.proposed_revision_number == 1
 
@@ -313,7 +313,7 @@ def test_reload_command_receives_first_errors():
 
 
 @pytest.mark.parametrize(
-    ("error", "status", "said"),
+    ("error", "status", "output"),
     [
         (MemoryError(), EXIT_OUT_OF_MEMORY, ""),
         (SystemError("?"), ExitCode.CONFIG_ERROR, "SystemError('?') during validation."),
@@ -324,7 +324,7 @@ def test_reload_command_receives_first_errors():
     ],
 )
 @pytest.mark.parametrize("where", ["memory.set_memory_limit", "load_config_revision"])
-def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, monkeypatch):
+def test_any_failure_in_trial_gives_an_exit_status(where, error, status, output, monkeypatch):
     def failing(*args: object) -> None:
         raise error
 
@@ -341,32 +341,32 @@ def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, m
     assert os.get_blocking(write), (
         "blocking, so that a trial with much output waits instead of failing"
     )
-    assert os.pread(write, 2 * MAX_OUTPUT_BYTES, 0).decode().endswith(said)
+    assert os.pread(write, 2 * MAX_OUTPUT_BYTES, 0).decode().endswith(output)
     os.close(write)
 
 
 def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
-    bound = {}
+    limits = {}
     for name in ("signal.alarm", "memory.set_memory_limit", "priority.use_idle_scheduling"):
-        monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(bound.__setitem__, name))
+        monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(limits.__setitem__, name))
     monkeypatch.setattr("workers.supervisor.reload.load_config_revision", lambda *_: None)
     assert (
         validate_config_files(SimpleNamespace(store_revision=bool), OLD, b"", 7, -1) == ExitCode.OK
     )
-    assert [bound[name] for name in sorted(bound)] == [OLD.workers.memory_mb, 7, 30]
+    assert [limits[name] for name in sorted(limits)] == [OLD.workers.memory_mb, 7, 30]
 
 
 @pytest.mark.parametrize(
-    ("error", "why"),
+    ("error", "reason"),
     [(OSError(11, ""), "Resource temporarily unavailable"), (MemoryError(), "out of memory")],
 )
-def test_fork_failure_rejects_reload(error, why):
+def test_fork_failure_rejects_reload(error, reason):
     world = World()
     world.fork_error = error
     world.scheduler.queue_reload()
     assert world.scheduler.next_deadline(5.0) == 5.0
     world.tick()
-    assert world.rejection_reasons == [f"cannot fork the validation process: {why}"]
+    assert world.rejection_reasons == [f"cannot fork the validation process: {reason}"]
     assert world.scheduler.next_deadline(5.0) == NO_DEADLINE
 
 
@@ -431,9 +431,9 @@ def test_identical_files_have_no_changes(tmp_path):
     )
     assert changed_settings(load_config(file), load_config(file)) == []
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.1"]\n')
-    known = load_config(file)
+    current = load_config(file)
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.2"]\n')
-    assert changed_settings(known, load_config(file)) == [("listen", "udp")], (
+    assert changed_settings(current, load_config(file)) == [("listen", "udp")], (
         "the advertised address differs, although the socket is the same"
     )
 
@@ -464,21 +464,21 @@ def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips
     running, serving = load_config(file), compile_script(policy)
     file.write_text(text.replace("old", pipe))
     policy.write_text(policy.read_text() + more)
-    found = []
+    results = []
     try:
         load_config_revision(running, serving)
     except ConfigError as error:
-        found = [each.partition("pipe(): ")[2].split()[0] for each in error.errors]
-    assert found == slips
+        results = [each.partition("pipe(): ")[2].split()[0] for each in error.errors]
+    assert results == slips
 
 
 def test_oversized_policy_gives_readable_error():
-    board = SharedConfigReloadState()
-    room = CONFIG_RELOAD_SHM_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
+    reload_state = SharedConfigReloadState()
+    spare_bytes = CONFIG_RELOAD_SHM_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
     with pytest.raises(ConfigError, match="too large"):
-        board.store_revision(ConfigRevision(NEW, bytes(room)))
-    board.store_revision(ConfigRevision(NEW, bytes(room - 2_000)))
-    os.close(board.fd)
+        reload_state.store_revision(ConfigRevision(NEW, bytes(spare_bytes)))
+    reload_state.store_revision(ConfigRevision(NEW, bytes(spare_bytes - 2_000)))
+    os.close(reload_state.fd)
 
 
 def test_revision_encoding_round_trip():

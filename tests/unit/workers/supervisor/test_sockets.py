@@ -69,9 +69,9 @@ from workers.udp.socket_filter import (
 
 @pytest.fixture
 def group() -> Iterator[ReuseportSocketGroup]:
-    made = open_socket_group(Endpoint("127.0.0.1", free_port()), 3, 262_144, [])
-    yield made
-    for fd in made.fds:
+    opened = open_socket_group(Endpoint("127.0.0.1", free_port()), 3, 262_144, [])
+    yield opened
+    for fd in opened.fds:
         os.close(fd)
 
 
@@ -115,13 +115,13 @@ def test_narrowing_group_keeps_bound_sockets(group):
         pytest.raises(SocketError, match="is not the socket"),
     ):
         adopt_inherited_socket_group(group.endpoint, [group.fds[0], other.fileno()])
-    stranger = os.dup(group.fds[0])
-    os.set_blocking(stranger, True)  # as a service manager passes it
-    again = open_socket_group(group.endpoint, 1, 65_536, kept := [group.fds[1], stranger])
-    assert (again.fds, again.bound_socket_count, os.get_blocking(stranger)) == (kept, 2, False)
+    duplicate = os.dup(group.fds[0])
+    os.set_blocking(duplicate, True)  # as a service manager passes it
+    again = open_socket_group(group.endpoint, 1, 65_536, stored := [group.fds[1], duplicate])
+    assert (again.fds, again.bound_socket_count, os.get_blocking(duplicate)) == (stored, 2, False)
     with pytest.raises(SocketError, match="is not the socket for udp"):
-        open_socket_group(Endpoint("127.0.0.1", free_port()), 1, 65_536, [stranger])
-    os.close(stranger)
+        open_socket_group(Endpoint("127.0.0.1", free_port()), 1, 65_536, [duplicate])
+    os.close(duplicate)
 
 
 def worker_of(generation: int, number: int) -> ChildSlot:
@@ -138,13 +138,13 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     groups = {one: SimpleNamespace(fds=[10, 11, 12, 13]), two: SimpleNamespace(fds=[20, 21])}
     slots = [worker_of(1, 0), worker_of(1, 1)]
     generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
-    held: Any = SimpleNamespace(socket_groups=groups)
-    found = [
-        [SupervisorResources._worker_socket_fds(held, slot, generation, n) for n in (0, 1, 2)]
+    resources: Any = SimpleNamespace(socket_groups=groups)
+    results = [
+        [SupervisorResources._worker_socket_fds(resources, slot, generation, n) for n in (0, 1, 2)]
         for slot in slots
     ]
-    even, odd = [[10, 12], [20]], [[11, 13], [21]]
-    assert found == [[even, odd, []], [odd, even, []]]
+    even, uneven = [[10, 12], [20]], [[11, 13], [21]]
+    assert results == [[even, uneven, []], [uneven, even, []]]
 
 
 def test_listeners_are_mapped_to_predecessor_numbers():
@@ -158,34 +158,44 @@ def test_listeners_are_mapped_to_predecessor_numbers():
 
 
 def test_wake_all_signals_shared_and_worker_eventfds():
-    bell, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
-    places = SimpleNamespace(active_slots=lambda: [1, 2])
-    held: Any = SimpleNamespace(
-        wakeup_fd=bell, inbox_eventfds=own, tables=SimpleNamespace(worker_table=places)
+    shared_fd, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
+    worker_table = SimpleNamespace(active_slots=lambda: [1, 2])
+    resources: Any = SimpleNamespace(
+        wakeup_fd=shared_fd, inbox_eventfds=own, tables=SimpleNamespace(worker_table=worker_table)
     )
-    SupervisorResources.wake_all_children(held)
-    assert [os.eventfd_read(each) for each in (bell, *own[1:])] == [1, 1, 1]
-    for each in (bell, *own):
+    SupervisorResources.wake_all_children(resources)
+    assert [os.eventfd_read(each) for each in (shared_fd, *own[1:])] == [1, 1, 1]
+    for each in (shared_fd, *own):
         os.close(each)
 
 
 def test_kernel_steers_datagram_to_owner_of_call_id(group):
     attach_call_id_steering([group], 3, RecordingLog())
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
-    here = "127.0.0.1", group.endpoint.port
+    address = "127.0.0.1", group.endpoint.port
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for at, call_id in enumerate(CALL_IDS):
-            client.sendto(sent := message_with(call_id, before=at * 5), here)
+            client.sendto(sent := message_with(call_id, before=at * 5), address)
             owner = (datagram_call_id_hash(sent) % SHARD_COUNT) % 3
             assert members[owner].recv(2_000) == sent, call_id
-        for odd in (message_with("a", "i: "), message_with("a" * 96), b"REGISTER x", b"\r\n\r\n"):
-            client.sendto(odd, here)  # any socket may get it
-            assert any(poll_one(member) for member in members), odd
+        for unusual in (
+            message_with("a", "i: "),
+            message_with("a" * 96),
+            b"REGISTER x",
+            b"\r\n\r\n",
+        ):
+            client.sendto(unusual, address)  # any socket may get it
+            assert any(poll_one(member) for member in members), unusual
     for member in members:
         member.close()
 
 
-CALL_ID_LOOKALIKES = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
+CALL_ID_LOOKALIKES = (
+    'From: "Caller" <sip:a@b>',
+    "Call-Info: <http://a/b>",
+    "Session-ID: ab5",
+    "Cart-ID: 7",
+)
 
 
 @pytest.mark.parametrize("reach", CALL_ID_SEARCH_LIMIT_CHOICES)
@@ -205,7 +215,10 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
             assert members[owner].recv(2_000) == sent, sent
         far = (
             (0, "Call-ID: "),
-            (393, f"{CALL_ID_LOOKALIKES[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: "),
+            (
+                393,
+                f"{CALL_ID_LOOKALIKES[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: ",
+            ),
         )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
             call_id = f"{number}".ljust(reach.max_call_id_bytes - 1, "a")
@@ -219,10 +232,10 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
 
 
 @pytest.mark.parametrize(
-    ("errors", "told"),
+    ("errors", "expected"),
     [((ENOMEM,), []), ((ENOMEM, ENOMEM), [ENOMEM]), ((errno.EPERM,), [errno.EPERM])],
 )
-def test_shorter_bpf_program_is_tried_after_enomem(group, errors, told, monkeypatch):
+def test_shorter_bpf_program_is_tried_after_enomem(group, errors, expected, monkeypatch):
     def attach_program(fd: int, option: int, code: list[bpf.Instruction]) -> None:
         tried.append(code)
         for number in errors[len(tried) - 1 :]:
@@ -235,7 +248,7 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, told, monkeypa
         steering.build_steering_program(3, each)
         for each in CALL_ID_SEARCH_LIMIT_CHOICES[: 1 + (ENOMEM in errors)]
     ]
-    assert [each[2] for each in log.events] == [{"reason": os.strerror(each)} for each in told]
+    assert [each[2] for each in log.events] == [{"reason": os.strerror(each)} for each in expected]
 
 
 def test_steering_works_with_small_optmem_max():
@@ -293,28 +306,30 @@ def test_receive_buffer_reports_size_granted_by_kernel(group):
 
 
 def test_nonlocal_address_can_be_bound():
-    made = open_socket_group(Endpoint("192.0.2.77", free_port()), 1, 65_536, [])
-    os.close(made.fds[0])
+    opened = open_socket_group(Endpoint("192.0.2.77", free_port()), 1, 65_536, [])
+    os.close(opened.fds[0])
 
 
 def test_is_reachable_requires_listen_addresses_to_be_local():
-    here, gone = Endpoint("127.0.0.1", 5060), Endpoint("192.0.2.77", 5060)
-    assert has_listening_address([here])
-    assert has_listening_address([Endpoint("0.0.0.0", 5060), gone])
-    assert not has_listening_address([here, gone])
-    assert not has_listening_address([Endpoint("::1", 5060), gone])
-    assert not has_listening_address([here, Endpoint("2001:db8::77", 5060)])
+    local, absent = Endpoint("127.0.0.1", 5060), Endpoint("192.0.2.77", 5060)
+    assert has_listening_address([local])
+    assert has_listening_address([Endpoint("0.0.0.0", 5060), absent])
+    assert not has_listening_address([local, absent])
+    assert not has_listening_address([Endpoint("::1", 5060), absent])
+    assert not has_listening_address([local, Endpoint("2001:db8::77", 5060)])
 
 
-@pytest.mark.parametrize(("number", "found"), [(errno.EMFILE, True), (errno.EAFNOSUPPORT, False)])
-def test_is_reachable_has_result_when_probe_socket_fails(number, found, monkeypatch):
+@pytest.mark.parametrize(
+    ("number", "expected"), [(errno.EMFILE, True), (errno.EAFNOSUPPORT, False)]
+)
+def test_is_reachable_has_result_when_probe_socket_fails(number, expected, monkeypatch):
     """A server without free descriptors must still stop when told; a kernel may lack IPv6."""
 
     def refuse(*_: object) -> None:
         raise OSError(number, "")
 
     monkeypatch.setattr(socket, "socket", refuse)
-    assert has_listening_address([Endpoint("::1", 5060)]) == found
+    assert has_listening_address([Endpoint("::1", 5060)]) == expected
 
 
 def test_ipv6_sockets_are_v6only():
@@ -322,15 +337,15 @@ def test_ipv6_sockets_are_v6only():
         port = free_port("::1")
     except OSError:
         pytest.skip("no IPv6 here")
-    made = open_socket_group(Endpoint("::1", port), 1, 65_536, [])
+    opened = open_socket_group(Endpoint("::1", port), 1, 65_536, [])
     assert (
-        adopt_inherited_socket_group(made.endpoint, made.fds),
-        fd_store_name(made.endpoint),
+        adopt_inherited_socket_group(opened.endpoint, opened.fds),
+        fd_store_name(opened.endpoint),
     ) == (
-        made,
+        opened,
         f"udp-..1-{port}",
     )
-    with socket.socket(fileno=made.fds[0]) as member:
+    with socket.socket(fileno=opened.fds[0]) as member:
         assert member.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
     with create_freebind_socket(Endpoint("2001:db8::7", port), socket.SOCK_DGRAM) as later:
         assert later.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
@@ -340,8 +355,8 @@ def test_ipv6_sockets_are_v6only():
 def test_unprivileged_process_gets_normal_receive_buffer():
     """The buffer is no smaller than requested; the kernel doubles it for its own overhead."""
     with without_root_privileges():
-        made = open_socket_group(Endpoint("127.0.0.1", free_port()), 1, 32_768, [])
-    with socket.socket(fileno=made.fds[0]) as member:
+        opened = open_socket_group(Endpoint("127.0.0.1", free_port()), 1, 32_768, [])
+    with socket.socket(fileno=opened.fds[0]) as member:
         assert member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 65_536
 
 
@@ -349,8 +364,8 @@ def test_outgoing_connection_uses_listener_address():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as caller:
         StreamListener(1, TCP, Endpoint("127.0.0.7", 5060), server).bind_outgoing_socket(caller)
         caller.connect(server.getsockname())
-        with server.accept()[0] as taken:
-            assert taken.getpeername()[0] == "127.0.0.7"
+        with server.accept()[0] as accepted:
+            assert accepted.getpeername()[0] == "127.0.0.7"
 
 
 def test_stream_listener_uses_advertised_address():
@@ -364,7 +379,7 @@ def test_stream_listener_uses_advertised_address():
 
 
 @pytest.mark.parametrize(
-    ("number", "why"),
+    ("number", "message"),
     [
         (errno.EADDRINUSE, "udp x is already in use by another program."),
         (
@@ -374,8 +389,8 @@ def test_stream_listener_uses_advertised_address():
         (errno.ENODEV, "udp x cannot be bound: No such device."),
     ],
 )
-def test_bind_error_gives_readable_message(number, why):
-    assert describe_bind_error("udp x", OSError(number, "")) == why
+def test_bind_error_gives_readable_message(number, message):
+    assert describe_bind_error("udp x", OSError(number, "")) == message
 
 
 def test_port_in_use_gives_readable_error(group):
@@ -409,7 +424,7 @@ def request(method: bytes, number: int, size: int = 400) -> bytes:
 
 
 @pytest.fixture
-def ours() -> Iterator[socket.socket]:
+def sock() -> Iterator[socket.socket]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
         sock.bind(("127.0.0.1", 0))
@@ -417,30 +432,30 @@ def ours() -> Iterator[socket.socket]:
         yield sock
 
 
-def received_datagrams(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
+def received_datagrams(sock: socket.socket, sent: list[bytes]) -> list[bytes]:
     """Send the datagrams in `sent` and return those that arrive."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
         for data in sent:
-            peer.sendto(data, ours.getsockname())
-    found = []
+            peer.sendto(data, sock.getsockname())
+    results = []
     while True:
         try:
-            found.append(ours.recv(65_536))
+            results.append(sock.recv(65_536))
         except BlockingIOError:
-            return found
+            return results
 
 
-def test_filter_drops_same_requests_as_shedder(ours):
+def test_filter_drops_same_requests_as_shedder(sock):
     sent = [request(b"REGISTER", number, 256 + number % 200) for number in range(400)]
-    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, HALF))
-    found = received_datagrams(ours, sent)
-    assert found == [data for data in sent if shedding_hash(data, SALT) >> 16 >= HALF]
-    assert 100 < len(found) < 300
-    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
-    assert received_datagrams(ours, sent) == []
-    detach_socket_filter(ours.fileno())
-    detach_socket_filter(ours.fileno())
-    assert received_datagrams(ours, sent) == sent
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, HALF))
+    results = received_datagrams(sock, sent)
+    assert results == [data for data in sent if shedding_hash(data, SALT) >> 16 >= HALF]
+    assert 100 < len(results) < 300
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
+    assert received_datagrams(sock, sent) == []
+    detach_socket_filter(sock.fileno())
+    detach_socket_filter(sock.fileno())
+    assert received_datagrams(sock, sent) == sent
 
 
 def test_filter_can_be_replaced_with_small_optmem_max():
@@ -458,20 +473,20 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
 
 
 def run_in_network_namespace(script: str) -> None:
-    alone = ["unshare", "--map-root-user", "--net", sys.executable, "-c", script]
-    done = subprocess.run(alone, capture_output=True, text=True, check=False)
+    unshare = ["unshare", "--map-root-user", "--net", sys.executable, "-c", script]
+    done = subprocess.run(unshare, capture_output=True, text=True, check=False)
     if "unshare" in done.stderr:
         pytest.skip(f"no network namespaces here: {done.stderr}")
     assert done.returncode == 0, done.stderr
 
 
-def test_filter_passes_everything_but_long_registers(ours):
+def test_filter_passes_everything_but_long_registers(sock):
     methods = (b"INVITE", b"OPTIONS", b"BYE", b"ACK", b"CANCEL", b"REGIS", b"REGISTRY", b"register")
     sent = [request(method, 1) for method in methods]
     sent += [b"SIP/2.0 200 OK\r\n".ljust(400), b"", b"\r\n", b"R", b"\0" * 400]
     sent += [request(b"REGISTER", number, 255) for number in range(20)]  # short ones
-    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
-    assert received_datagrams(ours, sent) == sent
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
+    assert received_datagrams(sock, sent) == sent
 
 
 class DropCountingSocket:
@@ -498,30 +513,32 @@ def overload(shedder: LoadShedder) -> None:
     assert shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction > HALF
 
 
-def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
+def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
     sent = [request(b"REGISTER", number) for number in range(50)]
     # left behind by a killed worker
-    attach_socket_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
-    counting, reading = DropCountingSocket(ours), [[]]
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
+    counting, reading = DropCountingSocket(sock), [[]]
     counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
     log = RecordingLog()
     early = LoadSheddingSocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
     reading.append([counting])  # the worker serves from now on
     early.update_filters(100.0)
-    assert received_datagrams(ours, sent) == sent
+    assert received_datagrams(sock, sent) == sent
     counting.dropped = 7  # earlier drops
     overload(shedder)
     early.update_filters(100.05)  # too soon
-    assert received_datagrams(ours, sent) == sent
+    assert received_datagrams(sock, sent) == sent
     early.update_filters(100.2)
     below = int(shedder.shedding_threshold(KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction)
-    assert received_datagrams(ours, sent) == [data for data in sent if shedding_hash(data, SALT) >> 16 >= below]
+    assert received_datagrams(sock, sent) == [
+        data for data in sent if shedding_hash(data, SALT) >> 16 >= below
+    ]
     counting.dropped += 50
     early.update_filters(100.3)
     assert counters.get(SHED_UNREAD) == shedder.shed_request_count == 50
     counting.dropped += 5
     early.remove_filters()
-    assert received_datagrams(ours, sent) == sent
+    assert received_datagrams(sock, sent) == sent
     assert counters.get(SHED_UNREAD) == 55
     counting.dropped += 5  # not filter drops: the buffer was full
     early.remove_filters()
@@ -533,7 +550,7 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     ]
 
 
-def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
+def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
     shedder.hash_salt, shedder.shedding_threshold, shedder.count_kernel_drops = (
         SALT,
@@ -542,12 +559,12 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     )
     counters, reading = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0), []
     early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
-    reading += [DropCountingSocket(ours), DropCountingSocket(ours)]
+    reading += [DropCountingSocket(sock), DropCountingSocket(sock)]
     for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
         early.update_filters(now)
         for counting in reading:
             counting.dropped += 3
-    assert received_datagrams(ours, sent) == [
+    assert received_datagrams(sock, sent) == [
         data for data in sent if shedding_hash(data, SALT) >> 16 >= 32_768
     ]
     reading.clear()  # other workers read them now
@@ -555,49 +572,51 @@ def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     assert counters.get(SHED_UNREAD) == 6
 
 
-def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
-    sent, found = [request(b"REGISTER", 1)], []
+def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
+    sent, results = [request(b"REGISTER", 1)], []
     shedder: Any = SimpleNamespace(
         hash_salt=SALT, shedding_threshold=lambda kind: 65_536, count_kernel_drops=int
     )
     counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
-        reading: Any = [DropCountingSocket(first), DropCountingSocket(ours)]
+        reading: Any = [DropCountingSocket(first), DropCountingSocket(sock)]
         early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
         for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.0)):
             early.update_filters(now)
-            found.append(received_datagrams(ours, sent))
-    assert found == [[], sent]
+            results.append(received_datagrams(sock, sent))
+    assert results == [[], sent]
 
 
-def test_socket_filter_does_not_close_descriptors(ours, shedder):
+def test_socket_filter_does_not_close_descriptors(sock, shedder):
     counters = ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT).counters(0)
-    early = LoadSheddingSocketFilter(shedder, lambda: [DropCountingSocket(ours)], counters, RecordingLog())  # type: ignore
+    early = LoadSheddingSocketFilter(
+        shedder, lambda: [DropCountingSocket(sock)], counters, RecordingLog()
+    )  # type: ignore
     del early
-    assert os.fstat(ours.fileno())
+    assert os.fstat(sock.fileno())
 
 
 def test_reload_creates_configured_sockets_and_releases_unused_ones():
     endpoint = Endpoint("127.0.0.1", free_port())
-    given = {"listen": {"receive_buffer": 65_536}, "workers": {"inbox_bytes": 262_144}}
+    settings = {"listen": {"receive_buffer": 65_536}, "workers": {"inbox_bytes": 262_144}}
     files: list[tuple[int, int]] = []
     forgotten: list[str] = []
-    held: Any = SupervisorResources.__new__(SupervisorResources)
-    held.config, held.socket_groups = Config.model_validate(given), {}
-    held.tables = SimpleNamespace(
-        prepare_worker_slot=lambda place, _, size: files.append((place, size))
+    resources: Any = SupervisorResources.__new__(SupervisorResources)
+    resources.config, resources.socket_groups = Config.model_validate(settings), {}
+    resources.tables = SimpleNamespace(
+        prepare_worker_slot=lambda index, _, size: files.append((index, size))
     )
-    held.systemd_notifier = SimpleNamespace(remove_stored_fds=forgotten.append)
-    held.allocate_for_workers([endpoint], [3, 4])
-    group = held.socket_groups[endpoint]
+    resources.systemd_notifier = SimpleNamespace(remove_stored_fds=forgotten.append)
+    resources.allocate_for_workers([endpoint], [3, 4])
+    group = resources.socket_groups[endpoint]
     assert (len(group.fds), group.receive_buffer_bytes) == (2, 65_536)
     assert files == [(3, 262_144), (4, 262_144)]
-    held.allocate_for_workers([endpoint], [5, 6, 7])
-    assert (held.socket_groups, len(group.fds)) == ({endpoint: group}, 3)
-    held.close_unused_sockets({endpoint})
+    resources.allocate_for_workers([endpoint], [5, 6, 7])
+    assert (resources.socket_groups, len(group.fds)) == ({endpoint: group}, 3)
+    resources.close_unused_sockets({endpoint})
     assert len(group.fds) == 2, "the third socket was for an aborted reload"
-    held.close_unused_sockets(set())
-    assert (held.socket_groups, group.fds, len(forgotten)) == ({}, [], 1)
+    resources.close_unused_sockets(set())
+    assert (resources.socket_groups, group.fds, len(forgotten)) == ({}, [], 1)
 
 
 def test_overload_start_and_end_are_logged_once(log, lines):
@@ -613,9 +632,9 @@ def test_overload_start_and_end_are_logged_once(log, lines):
         *[0.0] * (OVERLOAD_ENDS_AFTER_NO_SHEDDING_S + 3),
     ):
         watch.tick()
-    begun, over = lines
-    assert "overloaded delay_ms=250 turned_away=40%" in begun
-    assert "overload ended seconds=3" in over
+    started, ended = lines
+    assert "overloaded delay_ms=250 turned_away=40%" in started
+    assert "overload ended seconds=3" in ended
     assert counted == [(OVERLOADS, 1)]
     for shedder.shed_fraction in (0.4, *[0.0] * OVERLOAD_ENDS_AFTER_NO_SHEDDING_S):
         assert "overload ended seconds=1" not in lines[-1]
@@ -635,14 +654,14 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
     with open_listening_socket(TCP, Endpoint("127.0.0.1", 0)) as listener:
         phone = socket.create_connection(listener.getsockname())
         listener.setblocking(True)
-        with phone, listener.accept()[0] as let_in:
-            found = {each: let_in.getsockopt(socket.IPPROTO_TCP, each) for each in expected}
-            assert let_in.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
-    assert found == expected
-    with socket.socket() as ours:  # outgoing connections get the same options
-        StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).bind_outgoing_socket(ours)
-        assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in expected} == expected
-        assert ours.getsockname()[1] == 0, "no port is bound yet, so one port can serve many peers"
+        with phone, listener.accept()[0] as accepted:
+            options = {each: accepted.getsockopt(socket.IPPROTO_TCP, each) for each in expected}
+            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
+    assert options == expected
+    with socket.socket() as sock:  # outgoing connections get the same options
+        StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).bind_outgoing_socket(sock)
+        assert {each: sock.getsockopt(socket.IPPROTO_TCP, each) for each in expected} == expected
+        assert sock.getsockname()[1] == 0, "no port is bound yet, so one port can serve many peers"
 
 
 def test_stream_port_is_reusable_but_cannot_be_bound_twice():
@@ -661,10 +680,12 @@ def test_kernel_name_pads_port_to_four_hex_digits():
 
 def test_each_listener_of_streams_has_a_number_of_its_own():
     listen = {name: [f"127.0.0.{n}:{free_tcp_port()}"] for n, name in ((1, "ws"), (2, "tcp"))}
-    found = open_stream_listeners(Config.model_validate({"listen": listen}))
-    for each in found:
+    listeners = open_stream_listeners(Config.model_validate({"listen": listen}))
+    for each in listeners:
         each.sock.close()
-    assert [(each.listener_id - FIRST_STREAM_LISTENER_ID, each.transport) for each in found] == [
+    assert [
+        (each.listener_id - FIRST_STREAM_LISTENER_ID, each.transport) for each in listeners
+    ] == [
         (0, TCP),
         (1, WS),
     ]

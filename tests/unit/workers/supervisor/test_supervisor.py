@@ -26,16 +26,16 @@ from workers.supervisor.slots import ChildProcesses, ProcessExit
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    made = World()
-    yield made
-    made.close()
+    instance = World()
+    yield instance
+    instance.close()
 
 
 @pytest.fixture
 def system() -> Iterator[System]:
-    made = System()
-    yield made
-    made.world.close()
+    instance = System()
+    yield instance
+    instance.world.close()
 
 
 def test_supervisor_heartbeat_is_in_milliseconds(world):
@@ -63,11 +63,11 @@ def test_it_serves_once_every_process_is_up(world, late):
     def others_up() -> None:
         world.property.up = {*world.pids} - {world.pids[late]}
 
-    def look() -> None:
+    def observe() -> None:
         running.append(any(line.startswith("running ") for line in world.property.count_logged))
 
     running: list[bool] = []
-    steps = [others_up, look, look, world.all_up, lambda: None, look]
+    steps = [others_up, observe, observe, world.all_up, lambda: None, observe]
     world.machine.script = [*steps, world.term, world.all_end]
     assert world.supervisor.run() == 0
     assert running == [False, False, True]
@@ -167,17 +167,17 @@ def fail_once(world: World, holder: Any, name: str, error: Exception, times: int
     """Make a method raise `error` the next `times` times, then work normally."""
     whole, left = getattr(holder, name), [times]
 
-    def failing(*args: Any, **named: Any) -> Any:
+    def failing(*args: Any, **options: Any) -> Any:
         if left[0]:
             left[0] -= 1
             raise error
-        return whole(*args, **named)
+        return whole(*args, **options)
 
     setattr(holder, name, failing)
 
 
 @pytest.mark.parametrize(
-    ("error", "said"),
+    ("error", "logged"),
     [
         (OSError(24, ""), "cannot fork {'what': 'worker 2', 'reason': 'Too many open files'}"),
         (MemoryError(), "cannot fork {'what': 'worker 2', 'reason': 'out of memory'}"),
@@ -188,7 +188,7 @@ def fail_once(world: World, holder: Any, name: str, error: Exception, times: int
         (ValueError("?"), "supervisor recovered from error {'error': \"ValueError('?')\""),
     ],
 )
-def test_fork_is_retried_after_any_error(world, error, said):
+def test_fork_is_retried_after_any_error(world, error, logged):
     def kill() -> None:
         fail_once(world, world.property, "open_stop_eventfd", error)
         world.machine.end(world.pids[2], None, signal.SIGKILL)
@@ -198,7 +198,7 @@ def test_fork_is_retried_after_any_error(world, error, said):
 
     assert world.run(kill, wait, wait, world.all_up) == 0
     assert world.machine.forks == 4
-    assert sum(line.startswith(said) for line in world.property.count_logged) == 1
+    assert sum(line.startswith(logged) for line in world.property.count_logged) == 1
 
 
 def test_signal_is_handled_in_next_iteration_after_memory_error(world):
@@ -241,14 +241,14 @@ def test_readiness_is_recorded_in_next_iteration_after_error(world):
     "name", ["store_sockets_in_systemd", "count_aors_and_bindings", "notify_ready"]
 )
 def test_ready_notification_is_retried_after_error(world, name):
-    told: list[str] = []
+    notifications: list[str] = []
     manager = world.property.systemd_notifier
-    manager.notify_ready = told.append  # type: ignore[method-assign]
+    manager.notify_ready = notifications.append  # type: ignore[method-assign]
     holder = {"notify_ready": manager, "count_aors_and_bindings": world.property.tables.location}
     fail_once(world, holder.get(name, world.property), name, MemoryError())
     assert world.run(world.later(1.0)) == 0
     assert any(line.startswith("running ") for line in world.property.count_logged)
-    assert told == ["running"]
+    assert notifications == ["running"]
 
 
 def test_event_that_always_fails_is_dropped_without_blocking_others(world):
@@ -273,12 +273,13 @@ def test_event_that_always_fails_is_dropped_without_blocking_others(world):
         world.machine.ended.append(ProcessExit(world.pids[1], 1))
 
     rest = [*[lambda: None] * MAX_FAILED_LOOP_ITERATIONS, world.later(1.0)]
-    said: list[str] = []
+    logged: list[str] = []
     assert (
-        world.run(hang_up, *rest, end, *rest, lambda: said.extend(world.property.count_logged)) == 0
+        world.run(hang_up, *rest, end, *rest, lambda: logged.extend(world.property.count_logged))
+        == 0
     )
     assert world.machine.forks == 3
-    failed = [line for line in said if line.startswith("supervisor recovered from error")]
+    failed = [line for line in logged if line.startswith("supervisor recovered from error")]
     assert len(failed) == 2 * (MAX_FAILED_LOOP_ITERATIONS + 1), (
         "each event has used all its attempts"
     )
@@ -328,9 +329,9 @@ def test_slow_and_hang_timeouts_follow_settings(world, setting, number):
     settings, sent = world.property.config.workers, []
     settings.slow_seconds = settings.hang_seconds = 99.0
     setattr(settings, setting, 4.0)
-    look = lambda: sent.append([each for _, each in world.machine.sent])  # noqa: E731
+    observe = lambda: sent.append([each for _, each in world.machine.sent])  # noqa: E731
     steps = [world.silent(1.0, FIRST_ROW)] * 4
-    assert world.run(*steps, look, world.silent(1.0, FIRST_ROW), look, world.all_up) == 0
+    assert world.run(*steps, observe, world.silent(1.0, FIRST_ROW), observe, world.all_up) == 0
     assert sent == [[], [number]]
 
 

@@ -44,30 +44,36 @@ def command(version: str = "1") -> ProgramCommand:
 
 
 def saved_child(row: int, **values: Any) -> SavedChild:
-    usual = {"role": "control", "index": 0, "row": row, "image": 1, "generation": 0, "number": 0}
-    usual |= {"leaving": False, "pid": 100 + row, "stop_fd": -1, "ever_up": True}
-    usual |= {"started_at": 1.0, "up_at": 2.0, "heartbeat_at": 3.0, "respawn_at": None}
-    return SavedChild(**{**usual, "failures": (1.5,), **values})
+    defaults = {"role": "control", "index": 0, "row": row, "image": 1, "generation": 0, "number": 0}
+    defaults |= {"leaving": False, "pid": 100 + row, "stop_fd": -1, "ever_up": True}
+    defaults |= {"started_at": 1.0, "up_at": 2.0, "heartbeat_at": 3.0, "respawn_at": None}
+    return SavedChild(**{**defaults, "failures": (1.5,), **values})
 
 
 def build_state(**values: Any) -> UpgradeState:
-    usual = {
+    defaults = {
         "form": upgrade_state.FORMAT_VERSION,
         "family": upgrade_state.IPC_VERSION,
         "pid": os.getpid(),
     }
-    usual |= {"image": 2, "command": command(), "before": None, "own": None, "failed": ""}
-    usual |= {
+    defaults |= {"image": 2, "command": command(), "before": None, "own": None, "failed": ""}
+    defaults |= {
         "reload_asked": False,
         "settings": {"node": {"id": 1}},
         "counters": counters.COUNTER_NAMES,
     }
-    usual |= {"edition": 3, "nice": 0, "lock": create_memfd(64), "sockets": {}, "backlog": "\xff\n"}
-    usual |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
+    defaults |= {
+        "edition": 3,
+        "nice": 0,
+        "lock": create_memfd(64),
+        "sockets": {},
+        "backlog": "\xff\n",
+    }
+    defaults |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
     serving = {"number": 1, "endpoints": ("127.0.0.1:5060",), "step": "serving", "version": 0}
     generations = (SavedWorkerGeneration(**serving, deadline=float("inf")),)
     more = {"pipes": {"log": os.pipe()}, "children": (saved_child(1),), "generations": generations}
-    return UpgradeState(**{**usual, **more, **values})
+    return UpgradeState(**{**defaults, **more, **values})
 
 
 def previous(area: int) -> PreviousProgram:
@@ -78,14 +84,14 @@ def previous(area: int) -> PreviousProgram:
 
 def test_state_round_trips_through_file():
     before = previous(create_memfd(64))
-    given = build_state(before=before, backlog="a line\n" * 20_000)
-    fd = upgrade_state.write_upgrade_state(given)
-    found = upgrade_state.read_upgrade_state({UPGRADE_STATE_FD_ENV_VAR: str(fd)})
-    assert found == given
-    found.check_compatibility()
-    assert {*found.fds_to_keep_open()["/"]} >= {
-        found.lock_fd,
-        found.files["x.table"],
+    written = build_state(before=before, backlog="a line\n" * 20_000)
+    fd = upgrade_state.write_upgrade_state(written)
+    restored = upgrade_state.read_upgrade_state({UPGRADE_STATE_FD_ENV_VAR: str(fd)})
+    assert restored == written
+    restored.check_compatibility()
+    assert {*restored.fds_to_keep_open()["/"]} >= {
+        restored.lock_fd,
+        restored.files["x.table"],
         before.revision_board_fd,
     }
 
@@ -98,7 +104,7 @@ def test_unknown_fields_of_other_version_are_ignored():
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "error"),
     [
         (lambda: {"form": 2}, "restart the server instead"),
         (lambda: {"family": 99}, "different inter-process protocol"),
@@ -117,8 +123,8 @@ def test_unknown_fields_of_other_version_are_ignored():
         (lambda: {"files": dict.fromkeys("ab", create_memfd(1))}, "a file descriptor twice"),
     ],
 )
-def test_incompatible_state_is_rejected(change, said):
-    with pytest.raises(SipherdError, match=said):
+def test_incompatible_state_is_rejected(change, error):
+    with pytest.raises(SipherdError, match=error):
         build_state(**change()).check_compatibility()
 
 
@@ -140,19 +146,21 @@ def test_unreadable_state_is_rejected(environment):
 
 
 def test_state_is_valid_for_one_process_only():
-    mine = {UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(build_state()))}
-    assert upgrade_state.read_upgrade_state(mine).pid == os.getpid()
+    environment = {UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(build_state()))}
+    assert upgrade_state.read_upgrade_state(environment).pid == os.getpid()
     with pytest.raises(SipherdError, match="belongs to another process"):
-        upgrade_state.read_upgrade_state({**mine, DRY_RUN_ENV_VAR: "1"})
+        upgrade_state.read_upgrade_state({**environment, DRY_RUN_ENV_VAR: "1"})
     parents = {
-        UPGRADE_STATE_FD_ENV_VAR: str(upgrade_state.write_upgrade_state(build_state(pid=os.getppid()))),
+        UPGRADE_STATE_FD_ENV_VAR: str(
+            upgrade_state.write_upgrade_state(build_state(pid=os.getppid()))
+        ),
         DRY_RUN_ENV_VAR: "1",
     }
     assert upgrade_state.read_upgrade_state(parents).pid == os.getppid()
 
 
 def test_program_record_contains_its_configuration_revision():
-    lineage, board = (
+    lineage, reload_state = (
         LiveUpgradeHistory(3, command("2"), command("3")),
         SimpleNamespace(fd=create_memfd(64)),
     )
@@ -160,13 +168,13 @@ def test_program_record_contains_its_configuration_revision():
         config=Config(),
         policy_bytecode=b"code",
         live_upgrade_history=lineage,
-        config_reload_state=board,
+        config_reload_state=reload_state,
     )
     image = build_rollback_target(resources)
     assert (image.program_number, image.command, image.revision_board_fd) == (
         3,
         command("3"),
-        board.fd,
+        reload_state.fd,
     )
     edition = ConfigRevision.from_bytes(base64.b64decode(image.config_revision))
     assert edition == ConfigRevision(resources.config, b"code")
@@ -174,30 +182,36 @@ def test_program_record_contains_its_configuration_revision():
 
 def test_rollback_state_uses_format_of_previous_program():
     before = previous(create_memfd(64))
-    came = build_state(before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}})
-    now = came.model_copy(
+    received = build_state(
+        before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}}
+    )
+    now = received.model_copy(
         update={
             "counters": counters.COUNTER_NAMES,
             "settings": {"node": {"id": 1, "mood": "good"}, "further": {}},
             "image": 3,
-            "events": {**came.eventfds, "further": (os.eventfd(0),)},
+            "events": {**received.eventfds, "further": (os.eventfd(0),)},
             "streams": {"16": 9},
             "children": (saved_child(1, pid=7), saved_child(2, role="further")),
         }
     )
-    back = upgrade_state.build_rollback_state(now, came, "version 2: too bad")
-    assert (back.program_number, back.rollback_target, back.restored_program) == (1, None, before)
+    rollback = upgrade_state.build_rollback_state(now, received, "version 2: too bad")
+    assert (rollback.program_number, rollback.rollback_target, rollback.restored_program) == (
+        1,
+        None,
+        before,
+    )
     same = ("counters", "settings", "eventfds", "streams")
-    assert all(getattr(back, name) == getattr(came, name) for name in same)
-    assert [(child.role, child.pid) for child in back.children] == [("control", 7)]
-    lineage = LiveUpgradeHistory.from_upgrade_state(back)
+    assert all(getattr(rollback, name) == getattr(received, name) for name in same)
+    assert [(child.role, child.pid) for child in rollback.children] == [("control", 7)]
+    lineage = LiveUpgradeHistory.from_upgrade_state(rollback)
     assert (lineage.current_program_number, lineage.rollback_target, lineage.rollback_reason) == (
         1,
         None,
         "version 2: too bad",
     )
-    assert (lineage.command, lineage.inherited_upgrade_state) == (command(VERSION), back)
-    assert LiveUpgradeHistory.from_upgrade_state(came).rollback_target == before
+    assert (lineage.command, lineage.inherited_upgrade_state) == (command(VERSION), rollback)
+    assert LiveUpgradeHistory.from_upgrade_state(received).rollback_target == before
     assert upgrade_state.build_rollback_state(now, now, "").streams == {"16": 9}
 
 
@@ -244,7 +258,7 @@ def test_executable_script_is_run_without_explicit_interpreter(mode, python, tmp
 
 def test_next_program_starts_at_normal_priority():
     nice = priority.current_nice() + 1  # lowering the priority needs no privileges
-    said, write = os.pipe()
+    read, write = os.pipe()
     pid = os.fork()
     if not pid:
         try:
@@ -255,8 +269,8 @@ def test_next_program_starts_at_normal_priority():
             upgrade_state.exec_with_state(program, build_state(nice=nice), {})
         finally:
             os._exit(1)
-    assert os.read(said, 99) == b"%d\n" % nice
-    os.waitpid(pid, 0), os.close(write), os.close(said)
+    assert os.read(read, 99) == b"%d\n" % nice
+    os.waitpid(pid, 0), os.close(write), os.close(read)
 
 
 @pytest.mark.parametrize("path", ["", "/opt/b"])
@@ -293,7 +307,7 @@ def test_a_trial_says_its_version():
 
 
 @pytest.mark.parametrize(
-    ("lines", "exit", "words"),
+    ("lines", "exit", "message"),
     [
         (["Traceback", "SyntaxError: bad"], ProcessExit(1, 1), "SyntaxError: bad (exit status 1"),
         ([], ProcessExit(1, None, 9), "no output (killed by SIGKILL)"),
@@ -303,15 +317,15 @@ def test_a_trial_says_its_version():
         (["x" * 999 + ": its end"], ProcessExit(1, 1), "x: its end (exit status 1"),
     ],
 )
-def test_a_trial_that_fails_says_why(lines, exit, words):
+def test_a_trial_that_fails_says_why(lines, exit, message):
     with pytest.raises(SipherdError) as caught:
         parse_dry_run_result(exit, lines)
-    assert words in str(caught.value)
+    assert message in str(caught.value)
 
 
 def of_two_clusters(**values: object) -> Config:
-    further = {"id": 2, "contents": ["limits"], "tags": {"vip": "backup"}, **values}
-    return Config.model_validate({"cluster": {"id": 1, "further": [further]}})
+    second_cluster = {"id": 2, "contents": ["limits"], "tags": {"vip": "backup"}, **values}
+    return Config.model_validate({"cluster": {"id": 1, "further": [second_cluster]}})
 
 
 def test_settings_are_compared_where_both_versions_know_them():
@@ -328,10 +342,10 @@ def test_settings_are_compared_where_both_versions_know_them():
         "[node] id cannot be changed while the server is running"
     )
     one, two = ({"listen": {"tcp": ["127.0.0.1", "127.0.0.2"][:n]}} for n in (1, 2))
-    [said] = restart_required_errors(
+    [error] = restart_required_errors(
         restart_only_settings(Config.model_validate(one)), Config.model_validate(two)
     )
-    assert said.startswith("[listen] tcp cannot be changed")
+    assert error.startswith("[listen] tcp cannot be changed")
 
 
 def test_changing_policy_tables_requires_restart():
@@ -354,21 +368,21 @@ def test_changing_policy_tables_requires_restart():
     "values", [{"id": 3}, {"tags": {}}, {"tags": {"vip": "backup", "b": "backup"}}]
 )
 def test_nested_setting_is_compared(values):
-    [said] = restart_required_errors(
+    [error] = restart_required_errors(
         restart_only_settings(of_two_clusters()), of_two_clusters(**values)
     )
-    assert said.startswith("[cluster] further cannot be changed")
+    assert error.startswith("[cluster] further cannot be changed")
 
 
 def test_enabling_wrong_password_bans_alone_requires_restart():
     def flood(**settings):
         return Config.model_validate({"flood": settings})
 
-    off, few, many = flood(), flood(wrong_passwords=1), flood(wrong_passwords=50)
-    assert restart_required_errors(restart_only_settings(off), few)[0].startswith(
+    off, bans_only, many = flood(), flood(wrong_passwords=1), flood(wrong_passwords=50)
+    assert restart_required_errors(restart_only_settings(off), bans_only)[0].startswith(
         "[flood] wrong_passwords cannot be changed while"
     )
-    assert restart_required_errors(restart_only_settings(few), many) == []
+    assert restart_required_errors(restart_only_settings(bans_only), many) == []
     assert (
         restart_required_errors(
             restart_only_settings(flood(enabled=True)), flood(enabled=True, wrong_passwords=20)
@@ -378,14 +392,18 @@ def test_enabling_wrong_password_bans_alone_requires_restart():
 
 
 def test_new_process_roles_get_rows_after_inherited_ones():
-    kept = (saved_child(1), saved_child(2, role="storage"), saved_child(16, role="udp worker", generation=1))
+    inherited = (
+        saved_child(1),
+        saved_child(2, role="storage"),
+        saved_child(16, role="udp worker", generation=1),
+    )
     specs = [
         ChildSpec("control", int),
         ChildSpec("tracer", int, count=2),
         ChildSpec("udp worker", int, reads_sip_udp_sockets=True),
         ChildSpec("storage", int),
     ]
-    family = adopt_inherited_children(build_state(children=kept), specs)
+    family = adopt_inherited_children(build_state(children=inherited), specs)
     assert [(slot.role, slot.index, slot.row, slot.pid) for slot in family.slots] == [
         ("control", 0, 1, 101),
         ("storage", 0, 2, 102),
@@ -404,4 +422,4 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         (Endpoint("127.0.0.1", 5060),),
     )
     with pytest.raises(SipherdError, match="this version has no storage"):
-        adopt_inherited_children(build_state(children=kept), specs[:-1])
+        adopt_inherited_children(build_state(children=inherited), specs[:-1])

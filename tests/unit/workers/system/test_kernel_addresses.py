@@ -69,7 +69,7 @@ def test_address_remains_while_any_interface_has_it():
 
 def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone():
     table = table_after_dump(link(2), address(VIP, prefix=32), address(VIP))
-    found = [
+    observed = [
         (
             table.has_address(VIP),
             table.interface_index_of_address(VIP),
@@ -78,23 +78,23 @@ def test_an_address_that_was_given_with_two_networks_stays_until_both_are_gone()
     ]
     for prefix in (24, 32):
         table.feed_netlink_datagram(address(VIP, kind=module.RTM_DELADDR, prefix=prefix))
-        found.append(
+        observed.append(
             (
                 table.has_address(VIP),
                 table.interface_index_of_address(VIP),
                 str(table.network_of_address(VIP)),
             )
         )
-    assert found == [(True, 2, "192.0.2.0/24"), (True, 2, "192.0.2.10/32"), (False, 0, "None")]
+    assert observed == [(True, 2, "192.0.2.0/24"), (True, 2, "192.0.2.10/32"), (False, 0, "None")]
 
 
 def test_the_local_address_of_a_point_to_point_link_is_ours():
     table = table_after_dump(link(2))
     peer = ipaddress.ip_address("192.0.2.99")
     label = attribute(3, b"ppp0\0")  # attribute and message lengths need not be multiples of four
-    odd = message(module.RTM_NEWLINK, b"odd")
+    unaligned = message(module.RTM_NEWLINK, b"odd")
     table.feed_netlink_datagram(
-        odd + address(peer, attributes=label + attribute(module.IFA_LOCAL, VIP.packed))
+        unaligned + address(peer, attributes=label + attribute(module.IFA_LOCAL, VIP.packed))
     )
     assert table.has_address(VIP)
     assert not table.has_address(peer)
@@ -165,17 +165,17 @@ def test_malformed_messages_change_nothing():
         assert table.has_address(VIP)
 
 
-def ip(*words: str) -> None:
-    done = subprocess.run(["ip", *words], capture_output=True, text=True, check=False)
+def ip(*arguments: str) -> None:
+    done = subprocess.run(["ip", *arguments], capture_output=True, text=True, check=False)
     if done.returncode:
         pytest.skip(f"needs to change addresses: {done.stderr.strip() or 'ip failed'}")
 
 
 @pytest.fixture
 def watch() -> Iterator[NetlinkAddressWatcher]:
-    made = NetlinkAddressWatcher()
-    yield made
-    made.close()
+    watcher = NetlinkAddressWatcher()
+    yield watcher
+    watcher.close()
 
 
 @pytest.fixture
@@ -206,11 +206,11 @@ def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
         ip("address", "add", "127.0.64.78/32", "dev", "lo")
         ip("address", "del", "127.0.64.78/32", "dev", "lo")
     ip("address", "add", f"{LO_VIP}/32", "dev", "lo")
-    began = []
+    dumps = []
     begin = watch.table.start_netlink_dump
-    monkeypatch.setattr(watch.table, "start_netlink_dump", lambda: began.append(begin()))
+    monkeypatch.setattr(watch.table, "start_netlink_dump", lambda: dumps.append(begin()))
     watch.read_pending_messages()
-    assert began
+    assert dumps
     assert watch.table.is_complete
     assert watch.table.has_address(LO_VIP)
 

@@ -22,11 +22,11 @@ def can_raise_priority() -> bool:
     """Return True if the system allows raising a process's priority."""
     expected = max(priority.MIN_NICE, priority.current_nice() - 1)
 
-    def act() -> None:
+    def action() -> None:
         with suppress(PermissionError):
             os.setpriority(os.PRIO_PROCESS, 0, expected)
 
-    with forked_process(act) as pid:
+    with forked_process(action) as pid:
         return os.getpriority(os.PRIO_PROCESS, pid) == expected
 
 
@@ -35,11 +35,11 @@ def can_raise_priority() -> bool:
     [(2 << 30, 1_024, 1 << 30), (2 << 30, 4_096, 2 << 30), (1 << 50, 1 << 31, 1 << 50)],
 )
 def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
-    def act() -> None:
+    def action() -> None:
         resource.setrlimit(resource.RLIMIT_DATA, (hard, hard))
         memory.set_memory_limit(megabytes)
 
-    with forked_process(act) as pid:
+    with forked_process(action) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA) == (soft, hard)
         installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         assert read_private_memory_stats(pid)["total_size"] == min(soft, installed), (
@@ -51,13 +51,13 @@ def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
 def test_memory_limit_follows_section_setting(child, module, section):
     child.config = with_setting(child.config, section, "memory_mb", 2_500)
 
-    def act() -> None:
+    def action() -> None:
         child.tables = child.stream_tables = None  # makes run() fail right after its setup
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, 512))
         with suppress(Exception):
             module.run(child)
 
-    with forked_process(act) as pid:
+    with forked_process(action) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA)[0] == 2_500 << 20
         files = 512 if module is streams else 256  # each connection needs a descriptor
         assert resource.prlimit(pid, resource.RLIMIT_NOFILE)[0] == files
@@ -68,11 +68,11 @@ def test_idle_scheduling_can_be_set_and_reverted():
         pytest.skip("needs CAP_SYS_NICE")
     nice = priority.INITIAL_NICE  # the level that raise_priority() starts from
 
-    def act() -> None:
+    def action() -> None:
         priority.raise_priority()
         priority.use_idle_scheduling(nice)
 
-    with forked_process(act) as pid:
+    with forked_process(action) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_IDLE
         assert os.getpriority(os.PRIO_PROCESS, pid) == nice
         priority.use_normal_scheduling(pid)
@@ -91,13 +91,13 @@ def test_restoring_priority_of_exited_process_is_harmless():
     priority.use_normal_scheduling(pid)
 
 
-@pytest.mark.parametrize(("given", "wanted"), [(0, -10), (15, 5), (-15, -20)])
-def test_raising_priority_is_idempotent(given, wanted, monkeypatch):
-    monkeypatch.setattr(priority, "INITIAL_NICE", given)
+@pytest.mark.parametrize(("initial", "expected"), [(0, -10), (15, 5), (-15, -20)])
+def test_raising_priority_is_idempotent(initial, expected, monkeypatch):
+    monkeypatch.setattr(priority, "INITIAL_NICE", initial)
     if not can_raise_priority():
         pytest.skip("needs CAP_SYS_NICE")
     with forked_process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
-        assert os.getpriority(os.PRIO_PROCESS, pid) == wanted
+        assert os.getpriority(os.PRIO_PROCESS, pid) == expected
 
 
 def test_worker_uses_batch_scheduling():
@@ -114,11 +114,11 @@ def test_memory_is_trimmed_repeatedly_as_large_flood_subsides():
 
 
 def test_flood_is_over_below_quarter_of_its_peak():
-    trims, found = [], []
+    trims, results = [], []
     trimmer = memory.MemoryTrimmer(trims.append)
-    for taken in (8_000, 2_000, 1_999):
-        trimmer.record_transaction_count(taken), found.append(len(trims))
-    assert found == [0, 0, 1]
+    for transactions in (8_000, 2_000, 1_999):
+        trimmer.record_transaction_count(transactions), results.append(len(trims))
+    assert results == [0, 0, 1]
 
 
 def test_process_title_has_role_and_full_config_path(monkeypatch):

@@ -31,6 +31,6 @@ def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypa
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE_PYTHON_ENV_VAR, "1")
     select_compiled_or_source(), unset_pure_python_env_var()
-    found = isinstance(sys.meta_path[0], SourceOnlyFinder), PURE_PYTHON_ENV_VAR in os.environ
+    observed = isinstance(sys.meta_path[0], SourceOnlyFinder), PURE_PYTHON_ENV_VAR in os.environ
     monkeypatch.undo()
-    assert found == (not is_compiled, not is_compiled)
+    assert observed == (not is_compiled, not is_compiled)

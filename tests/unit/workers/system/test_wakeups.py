@@ -27,15 +27,15 @@ NOW = 1_700_000_000
 
 def test_each_listener_gets_shared_wakeup_once():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-    bells = [EventfdWakeupListener(eventfd), EventfdWakeupListener(eventfd)]
-    assert not any(is_readable(bell.fileno()) for bell in bells)
+    eventfds = [EventfdWakeupListener(eventfd), EventfdWakeupListener(eventfd)]
+    assert not any(is_readable(bell.fileno()) for bell in eventfds)
     signal_eventfd(eventfd)
-    for bell in bells:
+    for bell in eventfds:
         assert is_readable(bell.fileno())
         bell.clear_wakeup()
         assert not is_readable(bell.fileno())
     signal_eventfd(eventfd)
-    assert all(is_readable(bell.fileno()) for bell in bells)
+    assert all(is_readable(bell.fileno()) for bell in eventfds)
 
 
 def test_signalling_saturated_eventfd_is_harmless():
@@ -77,23 +77,23 @@ def test_table_is_skipped_until_it_changes_or_a_record_is_due(child):
 
 
 def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
-    def turn(now: float, wall_ms: int) -> int:
-        turns.append(now)
-        if len(turns) == 1:
+    def iteration(now: float, wall_ms: int) -> int:
+        iterations.append(now)
+        if len(iterations) == 1:
             assert ring.request_reader_wakeup(0, ring.head_position)
-            ring.append_change(6, b"key"), signal_eventfd(news)
-        elif len(turns) == 3:
+            ring.append_change(6, b"key"), signal_eventfd(wakeup_fd)
+        elif len(iterations) == 3:
             # a pending wakeup does not delay the exit
-            signal_eventfd(child.supervisor_liveness_fd), signal_eventfd(news)
+            signal_eventfd(child.supervisor_liveness_fd), signal_eventfd(wakeup_fd)
         return 20
 
-    turns, ring = [], child.tables.changes
-    child.stop_fd, child.supervisor_liveness_fd, news, reader = fds = [
+    iterations, ring = [], child.tables.changes
+    child.stop_fd, child.supervisor_liveness_fd, wakeup_fd, reader = fds = [
         os.eventfd(0) for _ in range(4)
     ]
     child.change_ring_reader_waker.eventfds.append(reader)
-    assert run_periodic_loop(child, turn, news) == 0
-    assert (len(turns), turns[2] - turns[1] > 0.015) == (3, True)
+    assert run_periodic_loop(child, iteration, wakeup_fd) == 0
+    assert (len(iterations), iterations[2] - iterations[1] > 0.015) == (3, True)
     assert (child.is_ready, is_readable(reader)) == (True, True)
     for fd in fds:
         os.close(fd)
@@ -101,19 +101,19 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
 
 @pytest.mark.parametrize("has_complete_feed", [True, False])
 def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_complete_feed, monkeypatch):
-    def turn(now: float, wall_ms: int) -> int:
-        if turns:
+    def iteration(now: float, wall_ms: int) -> int:
+        if iterations:
             signal_eventfd(child.stop_fd)
         elif has_complete_feed:
-            signal_eventfd(news)
-        turns.append(now)
+            signal_eventfd(wakeup_fd)
+        iterations.append(now)
         return 3_600_000
 
-    turns = []
+    iterations = []
     monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600 if has_complete_feed else 0.03)
-    child.stop_fd, child.supervisor_liveness_fd, news = fds = [os.eventfd(0) for _ in range(3)]
-    assert (run_periodic_loop(child, turn, news), len(turns)) == (0, 2)
-    assert has_complete_feed or turns[1] - turns[0] > 0.025
+    child.stop_fd, child.supervisor_liveness_fd, wakeup_fd = fds = [os.eventfd(0) for _ in range(3)]
+    assert (run_periodic_loop(child, iteration, wakeup_fd), len(iterations)) == (0, 2)
+    assert has_complete_feed or iterations[1] - iterations[0] > 0.025
     for fd in fds:
         os.close(fd)
 

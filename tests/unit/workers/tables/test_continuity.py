@@ -20,7 +20,7 @@ BOOT = b"this boot"
 
 
 @pytest.fixture
-def lasting(tmp_path, log):
+def open_table(tmp_path, log):
     """Return a function that opens the location table as a server starting in `boot` would."""
 
     def opened(capacity=64, boot=BOOT, now=100.0):
@@ -34,17 +34,17 @@ def lasting(tmp_path, log):
     return opened
 
 
-def test_new_table_is_complete_since_its_creation(lasting):
+def test_new_table_is_complete_since_its_creation(open_table):
     """A missing call that began after that time has ended; one that began before it was lost."""
-    table = lasting(now=100.25)
+    table = open_table(now=100.25)
     assert no_records_lost_since_ms(table) == 100_250
     mark_no_records_lost_since(table, 200)
     assert no_records_lost_since_ms(table) == 100_250
 
 
-def test_timestamp_written_by_earlier_version_is_honoured(lasting):
+def test_timestamp_written_by_earlier_version_is_honoured(open_table):
     """The earlier version stores whole seconds, and resets them after a power failure."""
-    table = lasting(now=100.25)
+    table = open_table(now=100.25)
     table.arena.put_u64(616, 301)
     assert no_records_lost_since_ms(table) == 301_000
     before = table.arena.copy(0, 4_096)
@@ -55,13 +55,13 @@ def test_timestamp_written_by_earlier_version_is_honoured(lasting):
     )
 
 
-def test_power_failure_resets_timestamp_once(lasting):
-    lasting().close(clean=True)
-    table = lasting(boot=b"another", now=150)
+def test_power_failure_resets_timestamp_once(open_table):
+    open_table().close(clean=True)
+    table = open_table(boot=b"another", now=150)
     assert no_records_lost_since_ms(table) == 100_000, "the shutdown was clean"
     record_clean_shutdown(table, 5, 120)
     table.close()
-    table = lasting(boot=b"the next", now=200.5)
+    table = open_table(boot=b"the next", now=200.5)
     assert last_shutdown(table) == (0, 0)
     mark_no_records_lost_since(table, 300)
     assert no_records_lost_since_ms(table) == 200_500, (
@@ -69,16 +69,16 @@ def test_power_failure_resets_timestamp_once(lasting):
     )
 
 
-def test_dropping_corrupt_record_resets_timestamp(lasting):
+def test_dropping_corrupt_record_resets_timestamp(open_table):
     """The record's database row then restores it instead of being deleted."""
-    table = lasting()
+    table = open_table()
     assert table.commit(b"alice", 0, b"record", 0, 1)
     record_clean_shutdown(table, 5, 120)
     table.arena.put(
         table.slabs.follow_link(table.bucket_head_offset(table.hash_key(b"alice"))) + 40, b"?"
     )
     table.close(clean=True)
-    table = lasting(now=200)
+    table = open_table(now=200)
     assert (table.count, no_records_lost_since_ms(table), last_shutdown(table)) == (
         0,
         200_000,
@@ -86,15 +86,15 @@ def test_dropping_corrupt_record_resets_timestamp(lasting):
     )
 
 
-def test_resized_table_keeps_timestamp(lasting):
-    table = lasting()
+def test_resized_table_keeps_timestamp(open_table):
+    table = open_table()
     record_clean_shutdown(table, 5, 120)
     table.close()
-    table = lasting(capacity=128, now=200)
+    table = open_table(capacity=128, now=200)
     assert table.capacity == 128
     assert no_records_lost_since_ms(table) == 100_000
     assert last_shutdown(table) == (5, 120)
     table.close()
-    table = lasting(capacity=256, boot=b"the next", now=300)
+    table = open_table(capacity=256, boot=b"the next", now=300)
     assert no_records_lost_since_ms(table) == 300_000
     assert last_shutdown(table) == (0, 0)

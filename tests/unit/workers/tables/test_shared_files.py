@@ -58,10 +58,10 @@ def test_capacity_change_outcome_is_logged(config, log, lines):
         for number in range(tables.location.count, 101):
             tables.location.commit(b"%d" % number, 0, encode([Binding(b"sip:a@b")]), 2**31, 1)
         tables.close(clean=True)
-    kept, resized = (
+    not_resized, resized = (
         line for line in lines if "table not resized" in line or "table resized" in line
     )
-    assert "have=101 want=100" in kept
+    assert "have=101 want=100" in not_resized
     assert "records=101 capacity=400" in resized
 
 

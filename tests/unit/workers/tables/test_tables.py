@@ -117,9 +117,9 @@ def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
     again.close(clean=True)
     for expected, capacity in ((299, 5_000), (300, 300)):
         smaller = config.model_copy(update={"location": LocationSettings(capacity=expected)})
-        kept = open_shared_tables(smaller, log)
-        assert (kept.location.capacity, kept.location.count) == (capacity, 300)
-        kept.close(clean=True)
+        reopened = open_shared_tables(smaller, log)
+        assert (reopened.location.capacity, reopened.location.count) == (capacity, 300)
+        reopened.close(clean=True)
 
 
 def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines, tmp_path):
@@ -136,10 +136,10 @@ def test_capacity_is_kept_if_records_do_not_fit_smaller_table(config, log, lines
 
 
 def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     for capacity in (100, 5_000):
-        given = {"tables": {"notes": {"capacity": capacity}}}
-        tables = open_shared_tables(Config.model_validate({**kept, **given}), log)
+        settings = {"tables": {"notes": {"capacity": capacity}}}
+        tables = open_shared_tables(Config.model_validate({**sections, **settings}), log)
         records = tables.script_tables["notes"]
         if not records.count:
             writer = ScriptTableContext(1, HybridClock(), wall_ms, tables.process_table.counters(0))
@@ -188,10 +188,13 @@ def test_table_records_unclean_shutdown(config, log):
 
 
 def test_each_table_reports_changes_under_its_id(config, log):
-    given = {"dialog": {"enabled": True, "capacity": 100}, "tables": {"notes": {"capacity": 100}}}
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    tables = open_shared_tables(Config.model_validate({**kept, **given}), log)
-    noted = {
+    settings = {
+        "dialog": {"enabled": True, "capacity": 100},
+        "tables": {"notes": {"capacity": 100}},
+    }
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    tables = open_shared_tables(Config.model_validate({**sections, **settings}), log)
+    table_by_id = {
         table_ids.LOCATION: tables.location,
         table_ids.DIALOGS: tables.dialogs,
         table_ids.GATEWAY_STATES: tables.destinations,
@@ -200,9 +203,9 @@ def test_each_table_reports_changes_under_its_id(config, log):
         table_ids.SCRIPT_TABLES: tables.script_tables["notes"],
     }
     reader = ChangeReader(tables.changes)
-    for table in noted.values():
+    for table in table_by_id.values():
         table.commit(b"key", 0, b"record", 99, 1)
-    assert [change.table for change in reader.read_changes(9, 0)] == [*noted]
+    assert [change.table for change in reader.read_changes(9, 0)] == [*table_by_id]
     tables.close(clean=True)
 
 
@@ -211,17 +214,17 @@ def test_each_table_reports_changes_under_its_id(config, log):
     [(0, "", False), (1, "", True), (0, "http://192.0.2.9/events", True)],
 )
 def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, hours, url, is_kept):
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    given = {"control": {"history_hours": hours}, "webhook": {"url": url}}
-    config = Config.model_validate({**kept, **given})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    settings = {"control": {"history_hours": hours}, "webhook": {"url": url}}
+    config = Config.model_validate({**sections, **settings})
     # left by a version with a smaller ring
     Inbox.create(str(tmp_path / HISTORY_EVENT_QUEUE_FILE), 4_096).arena.close()
-    for begins in (True, False):
+    for is_fresh_start in (True, False):
         tables = open_shared_tables(config, log)
         assert (tables.events is not None) == is_kept
         if is_kept:
             assert tables.events.size == HISTORY_EVENT_QUEUE_BYTES
-            assert tables.events.is_empty == begins, "the events survive a restart"
+            assert tables.events.is_empty == is_fresh_start, "the events survive a restart"
             tables.events.push(0, b"", 0, b"event")
             tables.events.arena.close()
         tables.close(clean=True)
@@ -241,8 +244,8 @@ def test_reused_worker_position_starts_empty(config, log, tmp_path):
 
 
 def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_path):
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    config = Config.model_validate({**kept, "tables": {"notes": {"capacity": 100}}})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    config = Config.model_validate({**sections, "tables": {"notes": {"capacity": 100}}})
     tables = open_shared_tables(config, log)
     # from a version with fewer counters
     tables.process_table = ProcessTable.create(None, tables.process_table.row_count, 5)
@@ -283,8 +286,8 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
 
 def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
     assert StreamTables.open(config) is None
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    config = Config.model_validate({**kept, "listen": {"tcp": [f"127.0.0.1:{free_port()}"]}})
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    config = Config.model_validate({**sections, "listen": {"tcp": [f"127.0.0.1:{free_port()}"]}})
     numbers = set()
     for _ in range(2):
         streams = StreamTables.open(config)
@@ -308,11 +311,11 @@ def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
 
 
 def test_dialog_ids_differ_between_starts(config, log):
-    began = int(time.time())
+    started_at = int(time.time())
     config = config.model_copy(update={"dialog": DialogSettings(enabled=True, capacity=100)})
     for start in range(2):
         tables = open_shared_tables(config, log)
-        assert tables.dialogs.dialog_id_epoch() >= began + start
+        assert tables.dialogs.dialog_id_epoch() >= started_at + start
         tables.close(clean=True)
 
 
@@ -320,12 +323,18 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
     """Undeclared profiles, and entries that no longer match the profile's kind, are skipped."""
     dialog = {"enabled": True, "capacity": 100, "profiles": ["trunk"], "profiles_no_value": ["all"]}
     config = config.model_copy(update={"dialog": DialogSettings(**dialog)})
-    said = [(b"trunk", b"a"), (b"trunk", b""), (b"all", b""), (b"all", b"b"), (b"other", b"c")]
+    memberships = [
+        (b"trunk", b"a"),
+        (b"trunk", b""),
+        (b"all", b""),
+        (b"all", b"b"),
+        (b"other", b"c"),
+    ]
     tables = open_shared_tables(config, log)
     for number, state in enumerate((DialogState.CONFIRMED, DialogState.EARLY, DialogState.DELETED)):
         key, leg = b"call%d\0a" % number, Leg(state=state)
         record = DialogRecord(key=key, node=7, dialog_id_number=number, state=state, callees=[leg])
-        record.profiles = said
+        record.profiles = memberships
         assert tables.dialogs.commit(key, 0, encode_dialog(record), 2**31, 0)
     for number in range(50):
         assert tables.dialogs.commit(b"damaged%d" % number, 0, b"", 2**31, 0)
@@ -368,23 +377,26 @@ def test_profiles_have_room_for_all_calls(config, log, contents, groups, members
 
 @pytest.mark.parametrize(("before", "now"), [(100, 1_000), (1_000, 100)])
 def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, now):
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    for room in (before, now):
-        storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * room}
-        given = {"auth": {"enabled": True, "cache": room, "nonces": room}, "storage": storage}
-        tables = open_shared_tables(Config.model_validate(kept | given), log)
-        assert tables.query_cache.capacity == room <= tables.nonces.capacity < 2 * room
-        assert tables.row_lists.max_list_bytes >= 64 * max(before, room), (
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    for capacity in (before, now):
+        storage = {"urls": ["sqlite:///a.db"], "list_bytes": 64 * capacity}
+        settings = {
+            "auth": {"enabled": True, "cache": capacity, "nonces": capacity},
+            "storage": storage,
+        }
+        tables = open_shared_tables(Config.model_validate(sections | settings), log)
+        assert tables.query_cache.capacity == capacity <= tables.nonces.capacity < 2 * capacity
+        assert tables.row_lists.max_list_bytes >= 64 * max(before, capacity), (
             "a larger file is kept with its rows"
         )
         tables.close(clean=True)
 
 
 def test_nonce_older_than_new_table_file_is_rejected(config, log):
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    given = {"auth": {"enabled": True, "nonces": 100}, "storage": {"urls": ["sqlite:///a.db"]}}
+    sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    settings = {"auth": {"enabled": True, "nonces": 100}, "storage": {"urls": ["sqlite:///a.db"]}}
     before_ms = wall_ms() - 1_000
-    tables = open_shared_tables(Config.model_validate(kept | given), log)
+    tables = open_shared_tables(Config.model_validate(sections | settings), log)
     now_ms = wall_ms() + 1
     used = [tables.nonces.record_use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
     assert used == [NONCE_TOO_OLD, NONCE_ACCEPTED]
@@ -392,13 +404,13 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
 
 
 def test_new_table_gets_random_hash_seed(config, log, tmp_path):
-    found = set()
+    values = set()
     for _ in range(3):
         tables = open_shared_tables(config, log)
-        found.add(tables.location.hash_key(b"a@x"))
+        values.add(tables.location.hash_key(b"a@x"))
         tables.close(clean=True)
         (tmp_path / "location.table").unlink()
-    assert len(found) > 1
+    assert len(values) > 1
 
 
 def test_corrupt_table_file_is_renamed(config, log, lines, tmp_path):
@@ -443,18 +455,18 @@ def test_three_bad_files_are_kept(tmp_path):
 def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "RUNTIME_DIR_LOCK_TIMEOUT_S", 0.02)
     (tmp_path / LOCK_FILE).write_text("999999999999\n")
-    with (tmp_path / LOCK_FILE).open() as asked:
-        fcntl.flock(asked, fcntl.LOCK_SH)  # as a command does that only checks the lock
+    with (tmp_path / LOCK_FILE).open() as probe:
+        fcntl.flock(probe, fcntl.LOCK_SH)  # as a command does that only checks the lock
         assert supervisor_pid(tmp_path) == 0, "that process no longer exists"
-    held = lock_runtime_dir(tmp_path)
+    lock = lock_runtime_dir(tmp_path)
     assert supervisor_pid(tmp_path) == os.getpid()
     with pytest.raises(ShmError, match=f"in use by another sipherd \\(PID {os.getpid()}\\)"):
         lock_runtime_dir(tmp_path)
-    os.ftruncate(held, 0)
+    os.ftruncate(lock, 0)
     assert supervisor_pid(tmp_path) == 0, "the owner has not written its PID yet"
     monkeypatch.setattr(module, "RUNTIME_DIR_LOCK_TIMEOUT_S", 20.0)
     # the other server's last process exits
-    monkeypatch.setattr(module.time, "sleep", lambda _: os.close(held))
+    monkeypatch.setattr(module.time, "sleep", lambda _: os.close(lock))
     os.close(lock_runtime_dir(tmp_path))
 
 
@@ -482,29 +494,29 @@ def test_uncreatable_runtime_directory_gives_readable_error(tmp_path):
 
 
 def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_path):
-    made = load_or_create_node_secret(config)
-    assert len(made) == 32
-    assert load_or_create_node_secret(config) == made
+    generated = load_or_create_node_secret(config)
+    assert len(generated) == 32
+    assert load_or_create_node_secret(config) == generated
     assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
     # the secret is binary and must not be stripped
-    for kept in (b" " + bytes(31), bytes(31) + b"\n"):
-        (tmp_path / "secret").write_bytes(kept)
-        assert load_or_create_node_secret(config) == kept
+    for stored in (b" " + bytes(31), bytes(31) + b"\n"):
+        (tmp_path / "secret").write_bytes(stored)
+        assert load_or_create_node_secret(config) == stored
     for damaged in (b"cut", bytes(33)):
         (tmp_path / "secret").write_bytes(damaged)
-        anew = load_or_create_node_secret(config)
-        assert (len(anew), load_or_create_node_secret(config)) == (32, anew)
-    assert load_or_create_node_secret(config) != made
-    found = set()
+        regenerated = load_or_create_node_secret(config)
+        assert (len(regenerated), load_or_create_node_secret(config)) == (32, regenerated)
+    assert load_or_create_node_secret(config) != generated
+    values = set()
     for directory in (tmp_path, tmp_path / "of another node"):
         node = {"secret": "0123456789abcdef", "runtime_dir": directory}
         node = config.node.model_copy(update=node)
-        found.add(load_or_create_node_secret(config.model_copy(update={"node": node})))
+        values.add(load_or_create_node_secret(config.model_copy(update={"node": node})))
     key = blake2b(b"0123456789abcdef", digest_size=32).digest()
-    assert found == {key}, (
+    assert values == {key}, (
         "nodes of any version with the same secret can continue each other's calls"
     )
-    assert found.isdisjoint({made, load_or_create_node_secret(config)})
+    assert values.isdisjoint({generated, load_or_create_node_secret(config)})
 
 
 def test_full_disk_error_names_directory(tmp_path):

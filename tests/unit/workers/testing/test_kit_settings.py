@@ -65,12 +65,12 @@ CALL = """
 
 @pytest.fixture
 def kit(tmp_path):
-    def made(more="", policy=POLICY, **options):
+    def make_kit(more="", policy=POLICY, **options):
         (tmp_path / "routing.py").write_text(policy)
         (tmp_path / "sipherd.toml").write_text(SETTINGS + more)
         return PolicyKit(settings=tmp_path / "sipherd.toml", **options)
 
-    return made
+    return make_kit
 
 
 @pytest.mark.parametrize("settings", sorted(EXAMPLES.glob("*.toml")), ids=lambda path: path.stem)
@@ -107,13 +107,15 @@ def test_digest_challenge_follows_auth_settings(kit, algorithm, qop):
     (challenge,) = harness.request("MESSAGE", "sip:office.example", caller=caller)
     assert 'realm="ours", ' in challenge.header("Proxy-Authenticate")
     harness.advance(20)  # the nonce is still valid
-    asked = ("MESSAGE", "sip:office.example")
-    said = credentials(challenge.message, *asked, "alice", "secret", 10).split(": ", 1)
-    assert f"qop={qop.split(',')[0]}, nc=0000000a, " in said[1]
-    (answer,) = harness.request(*asked, caller=caller, headers=dict([said]))
-    assert answer.line.startswith("202")
-    (answer,) = harness.request("MESSAGE", "sip:office.example", caller=caller, password="secret")
-    assert answer.line.startswith("202")
+    method_and_uri = ("MESSAGE", "sip:office.example")
+    authorization = credentials(challenge.message, *method_and_uri, "alice", "secret", 10).split(
+        ": ", 1
+    )
+    assert f"qop={qop.split(',')[0]}, nc=0000000a, " in authorization[1]
+    (response,) = harness.request(*method_and_uri, caller=caller, headers=dict([authorization]))
+    assert response.line.startswith("202")
+    (response,) = harness.request("MESSAGE", "sip:office.example", caller=caller, password="secret")
+    assert response.line.startswith("202")
 
 
 def test_tcp_call_is_relayed_to_tcp_gateway(kit):
@@ -164,20 +166,20 @@ def test_pipes_and_profiles_use_configured_names_and_limits(kit):
 
 
 @pytest.mark.parametrize(
-    ("media", "named"),
+    ("media", "sdp_address"),
     [
         ('rtpengine = ["2 == 192.0.2.6:2223", "192.0.2.7:2223"]', b"IP4 192.0.2.7"),
         ('rtpengine = ["[::7]:2223"]', b"IP6 ::7"),
         ('table = "rtpengine"\n[storage]\nurls = ["sqlite:///x.db"]', b"IP4 192.0.2.200"),
     ],
 )
-def test_call_media_is_anchored_at_media_relay(kit, media, named):
+def test_call_media_is_anchored_at_media_relay(kit, media, sdp_address):
     more = f"[dialog]\nenabled = true\n[media]\nmusic = '/wait.wav'\n{media}\n"
     harness = kit(more)
     assert harness.world.worker.features[MediaAnchor].music_file == "/wait.wav"
     harness.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
     _, invite = harness.receive(CALL + "c=IN IP6 2001:db8::1\n")
-    assert extract_sdp(invite.message).count(b"c=IN %b\r\n" % named) == 2
+    assert extract_sdp(invite.message).count(b"c=IN %b\r\n" % sdp_address) == 2
 
 
 def test_kit_controls_gateway_load_and_route_order(kit):
@@ -186,12 +188,12 @@ def test_kit_controls_gateway_load_and_route_order(kit):
     }
     harness = kit("", TO_ROUTES, gateways={"out": {"members": members}}, routes={"": ["b", "a"]})
 
-    found = []
+    results = []
     for calls in (0, 2, 0):
         harness.gateway("b", calls=calls)
         harness.advance(calls * 3_600)  # the simulated calls do not expire
-        found.append(harness.request("INVITE", "sip:1@office.example")[-1].to.host)
-    assert found == [b"192.0.2.51", b"192.0.2.50", b"192.0.2.51"]
+        results.append(harness.request("INVITE", "sip:1@office.example")[-1].to.host)
+    assert results == [b"192.0.2.51", b"192.0.2.50", b"192.0.2.51"]
 
 
 def test_address_without_mask_matches_only_itself(kit):
@@ -231,9 +233,10 @@ def test_tables_bans_and_sql_have_real_server_limits(kit):
         harness = kit(
             f"[tables.seen]\nseconds = 3\n[flood]\nenabled = {str(bans).lower()}\n", policy
         )
-        for rows, said in ((200, "200 1"), (201, "0 2"), (1, "1 1")):
+        for rows, expected in ((200, "200 1"), (201, "0 2"), (1, "1 1")):
             assert (
-                harness.request("OPTIONS", f"sip:{rows}@office.example")[-1].line == f"299 {said}"
+                harness.request("OPTIONS", f"sip:{rows}@office.example")[-1].line
+                == f"299 {expected}"
             )
             harness.advance(2)
         assert harness.banned == ({"192.0.2.9": 7.5} if bans else {})
@@ -258,9 +261,11 @@ def test_kit_registers_contacts_and_reports_misuse(kit):
         kit('[gateways.a.members]\nn = { uri = "sip:n" }\n').gateway("n", calls=1)
 
 
-def policy_replying(words: str, before: str = "pass") -> str:
-    """Return a policy whose reason phrase is the value of the expression `words`."""
-    return f"async def on_request(request):\n    {before}\n    request.reply(299, str({words}))\n"
+def policy_replying(expression: str, before: str = "pass") -> str:
+    """Return a policy whose reason phrase is the value of the expression `expression`."""
+    return (
+        f"async def on_request(request):\n    {before}\n    request.reply(299, str({expression}))\n"
+    )
 
 
 def reason_phrase(kit: PolicyKit, user: str = "bob", **more) -> str:
@@ -283,9 +288,9 @@ def test_given_header_replaces_default_single_value_header(kit):
     harness = kit()
     harness.register("sip:bob@office.example", "sip:bob@192.0.2.2")
     assert reason_phrase(harness, headers={"max-forwards": "0"}) == "Too Many Hops"
-    given = {"From": '"A" <sip:a@office.example>;tag=1', "Call-ID": "mine", "CSeq": "9 MESSAGE"}
-    (sent,) = harness.request("MESSAGE", "sip:bob@office.example", headers=given)
-    assert {name: sent.header(name) for name in given} == given
+    overrides = {"From": '"A" <sip:a@office.example>;tag=1', "Call-ID": "mine", "CSeq": "9 MESSAGE"}
+    (sent,) = harness.request("MESSAGE", "sip:bob@office.example", headers=overrides)
+    assert {name: sent.header(name) for name in overrides} == overrides
     assert sent.header("Contact") is None
 
 
@@ -315,8 +320,8 @@ def test_kit_acts_as_compliant_caller_and_callee(kit):
     harness.register("sip:bob@office.example", "sip:bob@10.0.0.2")
     harness.advance(599)
     far = {"source": "10.0.1.1:5060", "listener": 1}
-    mine = {"Contact": "<sip:mine@10.0.1.1>"}
-    trying, invite = harness.request("INVITE", "sip:bob@office.example", headers=mine, **far)
+    own_contact = {"Contact": "<sip:mine@10.0.1.1>"}
+    trying, invite = harness.request("INVITE", "sip:bob@office.example", headers=own_contact, **far)
     assert (trying.listener, invite.message.named(b"Contact")) == (1, [b"<sip:mine@10.0.1.1>"])
     assert not harness.answer(invite, 100)
     (ringing,) = harness.answer(invite, 180, "Rings")
@@ -360,8 +365,8 @@ def test_kit_arguments_override_config_file(kit, tmp_path):
         harness.gateway("b", up=up)
         assert harness.request("INVITE", "sip:1@office.example")[-1].to.host == host
     harness = kit("", policy_replying("(request.is_for_us, request.gateway.name)"), gateways=sets)
-    (answer,) = harness.request("MESSAGE", "sip:1@we.example", source="192.0.2.53:5060")
-    assert answer.line == "299 (True, 'c')"
+    (response,) = harness.request("MESSAGE", "sip:1@we.example", source="192.0.2.53:5060")
+    assert response.line == "299 (True, 'c')"
 
 
 @pytest.mark.parametrize(
@@ -371,28 +376,32 @@ def test_nonce_lifetime_and_source_binding_follow_settings(kit, seconds, host, i
     policy = policy_replying("'in'", "if not await request.authorize(): return")
     harness = kit("[auth]\nenabled = true\nnonce_lifetime = 10\nbind_source = true\n", policy)
     harness.users.passwords["alice"] = "x"
-    asked, caller = ("MESSAGE", "sip:bob@office.example"), "sip:alice@office.example"
-    (challenge,) = harness.request(*asked, caller=caller)
+    method_and_uri, caller = ("MESSAGE", "sip:bob@office.example"), "sip:alice@office.example"
+    (challenge,) = harness.request(*method_and_uri, caller=caller)
     harness.advance(seconds)
     for count in (1, 2):
-        login = dict([credentials(challenge.message, *asked, "alice", "x", count).split(": ", 1)])
-        found = reason_phrase(harness, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
-        assert (found == "in") == is_good
+        login = dict(
+            [credentials(challenge.message, *method_and_uri, "alice", "x", count).split(": ", 1)]
+        )
+        reason = reason_phrase(harness, caller=caller, headers=login, source=f"192.0.2.{host}:5060")
+        assert (reason == "in") == is_good
 
 
 def test_kit_sends_credentials_only_when_challenged_on_same_listener(kit):
     policy = policy_replying("'in'", "if not await request.authorize(): return")
     two = {"listeners": ["10.0.0.5:5060", "10.0.1.5:5060"], "users": {}}
-    asked = {"caller": "sip:alice@office.example", "password": "x", "listener": 1}
-    (answer,) = kit("", policy, **two).request("MESSAGE", "sip:office.example", **asked)
-    assert (answer.message.status, answer.listener) == (407, 1)
+    options = {"caller": "sip:alice@office.example", "password": "x", "listener": 1}
+    (response,) = kit("", policy, **two).request("MESSAGE", "sip:office.example", **options)
+    assert (response.message.status, response.listener) == (407, 1)
     harness = kit("", "async def on_request(request):\n    request.reply(407, 'No')\n", **two)
-    assert reason_phrase(harness, **asked) == "No"
+    assert reason_phrase(harness, **options) == "No"
 
 
 def test_policy_sees_addresses_bans_and_database_of_kit(kit):
     seen = "(request.ban('192.0.2.9', 7), request.check_source_address(2).context_info, failure)"
-    policy = policy_replying(seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure")
+    policy = policy_replying(
+        seen, "failure = (await request.sql_query('SELECT :a FROM t', a=1)).failure"
+    )
     harness = kit("[flood]\nenabled = true\n", policy)
     harness.add_address(2, "192.0.2.0/24", info="trunk")
     assert reason_phrase(harness) == "(True, 'trunk', 'the database has refused the statement')"
@@ -439,8 +448,8 @@ def test_each_callee_of_a_call_has_a_tag_of_its_own(kit):
     edge = "<sip:192.0.2.60;lr>"
     for host, path in ((2, ""), (3, edge), (4, edge)):
         harness.register("sip:bob@office.example", f"sip:bob@192.0.2.{host}", path=path)
-    for turn in (1, -1):
-        invites = harness.request("INVITE", "sip:bob@office.example")[1:][::turn]
+    for direction in (1, -1):
+        invites = harness.request("INVITE", "sip:bob@office.example")[1:][::direction]
         for status in (180, 183):
             tags = [harness.answer(invite, status)[0].message.to_tag for invite in invites]
             assert tags == [b"callee-5060", b"callee-5060-2", b"callee-5060-3"]
@@ -470,8 +479,8 @@ def test_all_configured_listeners_exist_with_advertised_addresses(tmp_path):
 def test_each_request_is_new_and_comes_from_given_source(kit):
     more = '[gateways.out.members]\na = { uri = "sip:10.0.1.2" }\n'
     harness = kit(more, TO_ROUTES, listeners=["10.0.0.5:5060", "10.0.1.5:5060"], routes={"": ["a"]})
-    asked = ("INVITE", "sip:1@office.example")
-    first, second = (harness.request(*asked, source="10.0.0.1:7")[-1] for _ in range(2))
+    method_and_uri = ("INVITE", "sip:1@office.example")
+    first, second = (harness.request(*method_and_uri, source="10.0.0.1:7")[-1] for _ in range(2))
     assert all(first.header(name) != second.header(name) for name in ("From", "Call-ID", "CSeq"))
     assert (first.header("Contact"), first.listener) == ("<sip:alice@10.0.0.1:7>", 1)
     assert b";rport=7" in first.data

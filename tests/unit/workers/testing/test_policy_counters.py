@@ -10,25 +10,27 @@ from workers.testing.policy_kit import PolicyKit
 
 
 def test_counters_are_shared_across_processes_by_name():
-    words = NamedSharedIntegers.create(None, 4 * MAX_POLICY_METRICS)
+    shared_integers = NamedSharedIntegers.create(None, 4 * MAX_POLICY_METRICS)
     names = [f"figure{number}" for number in range(MAX_POLICY_METRICS)]
 
     def count() -> None:
-        figures = PolicyCounters(words, reversed(names))
+        counters = PolicyCounters(shared_integers, reversed(names))
         for _ in range(1_000):
-            figures.count(names[7], 1)
+            counters.count(names[7], 1)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(3)]] == [0, 0, 0]
-    assert PolicyCounters(words, names).values() == dict.fromkeys(names, 0) | {names[7]: 3_000}
+    assert PolicyCounters(shared_integers, names).values() == dict.fromkeys(names, 0) | {
+        names[7]: 3_000
+    }
 
 
 def test_new_counter_names_reuse_slots_of_old_ones():
-    words = NamedSharedIntegers.create(None, 4)
+    shared_integers = NamedSharedIntegers.create(None, 4)
     for number in range(1, 9):
-        figures = PolicyCounters(words, [f"new{number}", "idle", f"other{number}"])
-        figures.count(f"new{number}", 5)
-        figures.count(f"other{number}", 7)
-        assert figures.values() == {f"new{number}": 5, "idle": 0, f"other{number}": 7}
+        counters = PolicyCounters(shared_integers, [f"new{number}", "idle", f"other{number}"])
+        counters.count(f"new{number}", 5)
+        counters.count(f"other{number}", 7)
+        assert counters.values() == {f"new{number}": 5, "idle": 0, f"other{number}": 7}
 
 
 def test_policy_increments_declared_counters_only(tmp_path):

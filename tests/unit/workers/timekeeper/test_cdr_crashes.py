@@ -101,10 +101,10 @@ class EndedCalls:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[EndedCalls]:
-    made = EndedCalls(tmp_path)
-    yield made
-    made.table.close()
+def calls(tmp_path: Path) -> Iterator[EndedCalls]:
+    instance = EndedCalls(tmp_path)
+    yield instance
+    instance.table.close()
 
 
 class DyingOs:
@@ -131,18 +131,18 @@ class DyingOs:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_each_cdr_is_written_once_despite_crashes(place):
+def test_each_cdr_is_written_once_despite_crashes(calls):
     chance = random.Random(20)
     deaths = 0
     next_rename = 5
     while deaths < KILL_COUNT:
-        place.end_calls(ROUND)
+        calls.end_calls(ROUND)
 
         def work(in_file: int, store: int) -> None:
             if in_file:
                 cdr_file.os = DyingOs(in_file)  # type: ignore[attr-defined]
             arm_crash(store)
-            place.new_sweep().process_due_dialogs()
+            calls.new_sweep().process_due_dialogs()
             arm_crash(0)
 
         in_file = chance.choice((0, 0, 1, 2, 3))
@@ -150,37 +150,37 @@ def test_each_cdr_is_written_once_despite_crashes(place):
         status = run(lambda in_file=in_file, store=store: work(in_file, store))  # type: ignore[misc]
         assert status in (0, -signal.SIGKILL)
         deaths += status != 0
-        if deaths == next_rename and place.path.exists():
+        if deaths == next_rename and calls.path.exists():
             next_rename += KILL_COUNT // 3
-            place.path.rename(place.path.with_name(f"cdr.jsonl.{deaths}"))
-    heir = place.new_sweep()
-    heir.process_due_dialogs()
+            calls.path.rename(calls.path.with_name(f"cdr.jsonl.{deaths}"))
+    successor = calls.new_sweep()
+    successor.process_due_dialogs()
     # not `count_commit_error`, because a stripe is only recounted when next locked
-    assert heir.process_due_dialogs() == 0
-    assert place.written() == Counter(place.all_dids())
-    assert not place.errors
+    assert successor.process_due_dialogs() == 0
+    assert calls.written() == Counter(calls.all_dids())
+    assert not calls.errors
 
 
-def test_a_full_disk_keeps_the_dialogs(place):
-    place.end_calls(3)
-    place.path = Path("/dev/full")
-    lifetimes = place.new_sweep()
+def test_a_full_disk_keeps_the_dialogs(calls):
+    calls.end_calls(3)
+    calls.path = Path("/dev/full")
+    lifetimes = calls.new_sweep()
     lifetimes.process_due_dialogs()
     lifetimes.process_due_dialogs()  # no immediate retry
-    assert place.table.count == 3
-    assert place.errors == ["cannot write CDRs, will retry"]
-    assert place.slots.counter_total(counters.CDR_FAILURES) == 1
+    assert calls.table.count == 3
+    assert calls.errors == ["cannot write CDRs, will retry"]
+    assert calls.slots.counter_total(counters.CDR_FAILURES) == 1
 
 
-def test_cdrs_are_written_once_file_becomes_writable(place):
-    place.end_calls(3)
-    place.path = place.path.parent / "not yet" / "cdr.jsonl"
-    lifetimes = place.new_sweep()
+def test_cdrs_are_written_once_file_becomes_writable(calls):
+    calls.end_calls(3)
+    calls.path = calls.path.parent / "not yet" / "cdr.jsonl"
+    lifetimes = calls.new_sweep()
     lifetimes.process_due_dialogs()
-    assert place.table.count == 3
-    place.path.parent.mkdir()
+    assert calls.table.count == 3
+    calls.path.parent.mkdir()
     lifetimes.tracker.store.set_time((NOW + 60) * 1000)
     lifetimes.process_due_dialogs()
-    assert place.table.count == 0
-    assert place.written() == Counter(place.all_dids())
-    assert place.slots.counter_total(counters.CDR_WRITTEN) == 3
+    assert calls.table.count == 0
+    assert calls.written() == Counter(calls.all_dids())
+    assert calls.slots.counter_total(counters.CDR_WRITTEN) == 3

@@ -55,9 +55,9 @@ NOW = 1_700_000_000
 
 def configured(directory: Path, **dialog: object) -> Config:
     """Return a configuration with dialog tracking and a CDR file."""
-    given = {"enabled": True, "capacity": 100, "cdr_file": directory / "cdr", **dialog}
+    settings = {"enabled": True, "capacity": 100, "cdr_file": directory / "cdr", **dialog}
     node = NodeSettings(id=7, runtime_dir=directory)
-    return Config.model_validate({"node": node, "location": {"capacity": 100}, "dialog": given})
+    return Config.model_validate({"node": node, "location": {"capacity": 100}, "dialog": settings})
 
 
 @pytest.fixture
@@ -76,9 +76,9 @@ class Node:
         self.timekeeper = DialogMaintenance(child)
 
     def call(self, number: int = 1, tag: bytes = b"") -> Dialog:
-        made = self.tracker.create(invite(number), b"s:1", tag=tag)
-        made.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
-        return made
+        dialog = self.tracker.create(invite(number), b"s:1", tag=tag)
+        dialog.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
+        return dialog
 
     def ended(self, flags: int = 0, tag: bytes = b"") -> Dialog:
         dialog = self.call(tag=tag)
@@ -127,8 +127,8 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     details = [build_cdr(each.record(), [b"price"]) for each in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
     assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
-    (said,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
-    assert ("price" in said, "secret" in said, node.worker_messages()) == (True, False, [])
+    (logged,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
+    assert ("price" in logged, "secret" in logged, node.worker_messages()) == (True, False, [])
 
 
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
@@ -163,9 +163,9 @@ def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monke
     assert (node.table.count, len(pauses)) == (0, 2)
 
 
-@pytest.mark.parametrize(("is_crowded", "graves"), [(False, [10, 1]), (True, [100, 100])])
+@pytest.mark.parametrize(("is_crowded", "tombstones"), [(False, [10, 1]), (True, [100, 100])])
 def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
-    child, pauses, is_crowded, graves, monkeypatch
+    child, pauses, is_crowded, tombstones, monkeypatch
 ):
     """While nothing changes, one batch runs per second."""
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
@@ -179,7 +179,7 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
         sweep_tombstones=lambda *_: done.update(["graves"]),
         remove_stale_profile_members=lambda: done.update(["members"]) or 0,
     )
-    for second, expected in enumerate(zip(graves, (10, 1), strict=True), 1):
+    for second, expected in enumerate(zip(tombstones, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
         assert ((done["graves"], done["members"]), len(pauses) > sum(expected)) == (expected, True)
     node.timekeeper._expiry_sweep.tombstone_cursor = (
@@ -225,10 +225,10 @@ def test_ended_calls_are_logged_without_cdr_file(child, tmp_path, lines):
     assert [line for line in lines if "call ended" in line and did in line]
 
 
-@pytest.mark.parametrize("acts", [True, False])
-def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
+@pytest.mark.parametrize("is_active", [True, False])
+def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, is_active):
     page = child.tables.cluster = SharedClusterState.create(None, 7, ("east",))
-    page.set_sharing_tag_state(b"east", 1, acts)
+    page.set_sharing_tag_state(b"east", 1, is_active)
     child.clusterer_mailbox = Mailbox.open(4_096)
     node, history = Node(child), EventHistoryWriter(child)
     history.tick(0.0, NOW * 1_000)
@@ -238,11 +238,11 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
     node.tick(5), node.tick(60)  # by then the live call's timer is due
-    found = [CommandRegistry(child).call("history", [each.decode()])["events"] for each in calls]
-    assert ["talked for" in events[0]["event"] for events in found if events] == [
+    results = [CommandRegistry(child).call("history", [each.decode()])["events"] for each in calls]
+    assert ["talked for" in events[0]["event"] for events in results if events] == [
         True,
         False,
-    ] * acts
+    ] * is_active
     history_events = [
         HistoryEvent.decode(body)
         for each in child.clusterer_mailbox.pop_messages(9)
@@ -251,7 +251,7 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
         )
     ]
     assert {(each.call_id, each.node) for each in history_events} == {
-        (each, 7) for each in calls * acts
+        (each, 7) for each in calls * is_active
     }
 
 
@@ -298,17 +298,17 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
     node.call(1)
     put(node.child, b"alice@x", NOW + 60, NOW + 90)
     day = DailyMetricsSampler(node.child)
-    for begun, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
+    for started_at, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
         day.failures_since_update = failed
-        day.tick(begun), day.tick(begun + 60)
-        assert day._samples == [[begun, 2, 1, failed]]
+        day.tick(started_at), day.tick(started_at + 60)
+        assert day._samples == [[started_at, 2, 1, failed]]
     (node.child.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
     day.tick(NOW)
     assert 'cannot write status page graphs reason="Is a directory"' in lines[-1]
 
 
 def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
-    day, path, found = (
+    day, path, results = (
         DailyMetricsSampler(child),
         child.config.node.runtime_dir / DAILY_STATS_FILE,
         [],
@@ -316,16 +316,16 @@ def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
         day.failures_since_update += failed
         day.tick(NOW + seconds)
-        found.append(load_metric_samples(path))
+        results.append(load_metric_samples(path))
         path.unlink(missing_ok=True)
-    assert found == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
+    assert results == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
 
 
 def test_five_minute_samples_are_kept_for_a_day_across_restarts(child):
     for seconds in (0, 299, 300, 86_400):
         DailyMetricsSampler(child).tick(NOW + seconds)
-    kept = load_metric_samples(child.config.node.runtime_dir / DAILY_STATS_FILE)
-    assert [begun - NOW for begun, *_ in kept] == [300, 86_400]
+    samples = load_metric_samples(child.config.node.runtime_dir / DAILY_STATS_FILE)
+    assert [started_at - NOW for started_at, *_ in samples] == [300, 86_400]
 
 
 def test_new_revision_takes_effect_on_commit(node, tmp_path):

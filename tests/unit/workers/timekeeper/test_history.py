@@ -49,8 +49,8 @@ def timekeeper(child):
     return timekeeper
 
 
-def history_texts(child, about: str) -> list[str]:
-    return [each["event"] for each in CommandRegistry(child).call("history", [about])["events"]]
+def history_texts(child, subject: str) -> list[str]:
+    return [each["event"] for each in CommandRegistry(child).call("history", [subject])["events"]]
 
 
 def test_history_explains_missed_call_by_expired_registration(child, timekeeper):
@@ -69,10 +69,10 @@ def test_history_explains_missed_call_by_expired_registration(child, timekeeper)
     assert history_texts(child, "4930222")[1].startswith(
         "registration expired, last at 203.0.113.9:40001"
     )
-    there = HistoryEvent(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
-    timekeeper.record_event(there)
+    registered = HistoryEvent(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
+    timekeeper.record_event(registered)
     timekeeper.record_event(
-        missed._replace(callee_aor=there.user, call_id=b"c3@x", at_ms=there.at_ms)
+        missed._replace(callee_aor=registered.user, call_id=b"c3@x", at_ms=registered.at_ms)
     )
     first, second, third = sorted(history_texts(child, "+4930111"))
     assert third == "called there@example.com: not reached: no phone is registered"
@@ -82,8 +82,8 @@ def test_history_explains_missed_call_by_expired_registration(child, timekeeper)
 
 def test_later_rejections_do_not_change_time_since_phone_left(child, timekeeper):
     missed = CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
-    gone = HistoryEvent(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
-    timekeeper.record_event(gone)
+    expired = HistoryEvent(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
+    timekeeper.record_event(expired)
     for code in range(400, 420):
         timekeeper.record_event(
             HistoryEvent(
@@ -161,12 +161,12 @@ def test_exact_number_match_excludes_similar_numbers(child, timekeeper):
     removed = encode_bindings([make_binding_tombstone(Binding(b"sip:a@192.0.2.8"), NOW, 7)])
     child.tables.location.commit(b"4950555100@a.example", 0, removed, 2**31, 0)
 
-    def found(about: str) -> tuple[int, int]:
-        answer = CommandRegistry(child).call("history", [about])
-        return len(answer["events"]), len(answer.get("perhaps", []))
+    def match_counts(subject: str) -> tuple[int, int]:
+        result = CommandRegistry(child).call("history", [subject])
+        return len(result["events"]), len(result.get("perhaps", []))
 
-    asked = ("555100", "030 555100", "030 777200", "040 777200", "0555100")
-    assert [found(each) for each in asked] == [(1, 0), (0, 2), (1, 0), (0, 0), (0, 3)]
+    queries = ("555100", "030 555100", "030 777200", "040 777200", "0555100")
+    assert [match_counts(each) for each in queries] == [(1, 0), (0, 2), (1, 0), (0, 0), (0, 3)]
 
 
 def test_unregistered_contact_does_not_also_expire():
@@ -186,11 +186,11 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(child, timekee
     for phone, origin in zip(phones, (7, 8, 7), strict=True):
         phone.expires, phone.origin = NOW, origin
     payload = encode_bindings(phones)
-    found = [
+    events = [
         expired_binding_events(BOB, payload, BindingExpiryCutoffs(7, NOW + late, 5, 0))
         for late in (4, 5)
     ]
-    assert [*map(len, found)] == [2, 3]
+    assert [*map(len, events)] == [2, 3]
     phones[0].expires, phones[1].expires = NOW - 2, NOW - 1
     child.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
     assert (
@@ -201,29 +201,29 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(child, timekee
 
 
 def test_each_rejection_source_has_its_own_message():
-    named = [each + b"x" * each.endswith(b" ") for each in rejection_sources.REJECTION_SOURCES]
-    events = [CALL._replace(code=403, rejected_by=each) for each in named]
+    sources = [each + b"x" * each.endswith(b" ") for each in rejection_sources.REJECTION_SOURCES]
+    events = [CALL._replace(code=403, rejected_by=each) for each in sources]
     sentences = {format_rejection_sentence(each._replace(phrase=b"No")) for each in events}
-    assert len(sentences) == len(named)
+    assert len(sentences) == len(sources)
     assert not any("rejected (" in each for each in sentences)
-    taken = CALL._replace(code=486, rejected_by=b"limit parked")
-    assert format_rejection_sentence(taken) == "rejected locally: the parking slot is occupied"
+    slot_taken = CALL._replace(code=486, rejected_by=b"limit parked")
+    assert format_rejection_sentence(slot_taken) == "rejected locally: the parking slot is occupied"
     assert format_rejection_sentence(CALL._replace(code=487)) == "the caller cancelled"
 
 
 def test_each_event_message_includes_its_details():
     facts = {"source": b"203.0.113.8:5060", "phrase": b"Snom", "duration_ms": 3_660_000, "node": 3}
     event = HistoryEvent(EventKind.REGISTERED, NOW * 1_000, ALICE, **facts)
-    told = {
+    sentences = {
         kind: format_event_sentence(event._replace(kind=kind), ALICE)
         for kind in TEMPLATE_BY_EVENT_KIND
     }
-    assert len({*told.values()}) == len(TEMPLATE_BY_EVENT_KIND)
+    assert len({*sentences.values()}) == len(TEMPLATE_BY_EVENT_KIND)
     for kind in (EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED, EventKind.EXPIRED):
-        assert told[kind].endswith(" 203.0.113.8:5060 (Snom)")
-    assert "1 h 1 min" in told[EventKind.BANNED]
-    assert told[EventKind.GATEWAY_DOWN].endswith(" (Snom)"), "includes the reason"
-    assert "node 3" in told[EventKind.NODE_LOST]
+        assert sentences[kind].endswith(" 203.0.113.8:5060 (Snom)")
+    assert "1 h 1 min" in sentences[EventKind.BANNED]
+    assert sentences[EventKind.GATEWAY_DOWN].endswith(" (Snom)"), "includes the reason"
+    assert "node 3" in sentences[EventKind.NODE_LOST]
     plain = f"{ALICE.decode()}: registered from 203.0.113.8:5060"
     assert format_event_sentence(event._replace(phrase=b""), BOB) == plain
     assert (
@@ -264,9 +264,9 @@ def test_transferred_call_names_transferor(timekeeper, child):
     )
     record.rejection_phrase = b"Busy Here"
     timekeeper.record_event(call_history_event(decode(record.key, encode(record))))
-    said = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
-    assert history_texts(child, "4930111") == [f"called {BOB.decode()}{said}"]
-    assert history_texts(child, "4930222") == [f"{ALICE.decode()} called{said}"]
+    expected = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
+    assert history_texts(child, "4930111") == [f"called {BOB.decode()}{expected}"]
+    assert history_texts(child, "4930222") == [f"{ALICE.decode()} called{expected}"]
     moved = CALL._replace(code=200, duration_ms=5_000, transferred_by=b"b2b_bridge")
     assert format_event_sentence(moved, BOB).endswith(
         " called, by the command b2b_bridge, talked for 5 s"
@@ -277,9 +277,9 @@ def test_transferor_history_shows_transfer_result(timekeeper, child):
     timekeeper.record_event(
         CALL._replace(code=486, rejected_by=b"phone", transferred_by=b"+4930333@example.com")
     )
-    said = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
-    for about in ("4930333", "+4930333@example.com", "030 333"):
-        assert history_texts(child, about) == [said]
+    expected = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
+    for subject in ("4930333", "+4930333@example.com", "030 333"):
+        assert history_texts(child, subject) == [expected]
     assert not history_texts(child, "203.0.113.8")  # an event is indexed under four names at most
 
 
@@ -400,7 +400,7 @@ def test_resized_history_file_keeps_events(child, timekeeper, lines):
     larger.close()
     path.write_bytes(b"no history")
     complaints = []
-    open_event_file(History, path, 2 << 20, lambda *said, **more: complaints.append(more)).close()
+    open_event_file(History, path, 2 << 20, lambda *fields, **more: complaints.append(more)).close()
     assert complaints[0]["kept_as"].read_bytes() == b"no history"
     path.write_bytes(b"nor this")
     EventHistoryWriter(child).tick(0.0, NOW * 1_000)
@@ -436,8 +436,8 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
     )
     # repeated after a crash before the dialog was removed
     assert [add_answered_call(history.ring, body) for _ in range(2)] == [True, False]
-    for about in (b"4930111", BOB, host, b"C1@x", b"c1"):
-        assert history.search(about, 9) == [call_history_event(record)._replace(node=7)]
+    for subject in (b"4930111", BOB, host, b"C1@x", b"c1"):
+        assert history.search(subject, 9) == [call_history_event(record)._replace(node=7)]
 
 
 def test_flood_of_invented_names_evicts_no_real_events(child, timekeeper):

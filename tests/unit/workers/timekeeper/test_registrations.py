@@ -57,12 +57,12 @@ class RegistrationHarness:
         self.worker_accepts = True
 
     def tick(
-        self, groups: GatewaySetsByName, seconds: int = 1, acts: bool = True
+        self, groups: GatewaySetsByName, seconds: int = 1, is_active: bool = True
     ) -> list[tuple[str, int]]:
         """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
         self.wall += seconds
         self.requests.clear()
-        self.registrations.start_due_registrations(groups, acts, self.wall)
+        self.registrations.start_due_registrations(groups, is_active, self.wall)
         return [(each.entry.aor, each.entry.register) for each in self.requests]
 
     def registered(self, seconds: int) -> None:
@@ -81,12 +81,12 @@ def make(
             keepers[-1].requests.append(GatewayRegistration.decode(data))
         return keepers[-1].worker_accepts
 
-    def made() -> RegistrationHarness:
+    def make_harness() -> RegistrationHarness:
         keepers.append(RegistrationHarness(child))
         return keepers[-1]
 
     monkeypatch.setattr(registrations, "send_to_worker_of_call", send)
-    return made
+    return make_harness
 
 
 @pytest.fixture
@@ -166,11 +166,11 @@ def test_request_is_repeated_if_worker_did_not_accept_it(
 
 
 def test_backup_node_neither_registers_nor_unregisters(timekeeper: RegistrationHarness) -> None:
-    assert timekeeper.tick(gateway_sets(), acts=False) == []
+    assert timekeeper.tick(gateway_sets(), is_active=False) == []
     assert (
         timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
     )
-    assert timekeeper.tick(gateway_sets(gone=True), acts=False) == []
+    assert timekeeper.tick(gateway_sets(gone=True), is_active=False) == []
 
 
 def test_trunk_sharing_tag_selects_registering_node(
@@ -180,12 +180,12 @@ def test_trunk_sharing_tag_selects_registering_node(
     timekeeper, groups = make(), gateway_sets()
     members = groups["trunk"].members
     members[:] = [member._replace(tag="elsewhere") for member in members]
-    assert len(timekeeper.tick(groups, acts=True)) == 1, "an unknown tag is ignored"
+    assert len(timekeeper.tick(groups, is_active=True)) == 1, "an unknown tag is ignored"
     members[:] = [member._replace(tag="trunks") for member in members]
-    assert timekeeper.tick(groups, acts=True) == []
+    assert timekeeper.tick(groups, is_active=True) == []
     page.set_sharing_tag_state(b"trunks", 1, active=True)
-    assert len(timekeeper.tick(groups, acts=False)) == 1
-    assert len(timekeeper.tick(gateway_sets(uri="sip:192.0.2.51"), acts=True)) == 2, (
+    assert len(timekeeper.tick(groups, is_active=False)) == 1
+    assert len(timekeeper.tick(gateway_sets(uri="sip:192.0.2.51"), is_active=True)) == 2, (
         "a trunk without a tag is registered by the active node"
     )
 
@@ -274,8 +274,8 @@ def test_unregistering_stops_once_registration_has_expired(
     timekeeper.table.write_u32(timekeeper.row, IS_DISABLED_FIELD, 1)
     later = make()  # after a crash
     later.wall = timekeeper.wall
-    said = [later.tick(gateway_sets(), 100) for _ in range(4)]
-    assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
+    requested = [later.tick(gateway_sets(), 100) for _ in range(4)]
+    assert requested == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
     assert (
         timekeeper.table.read_u32(timekeeper.row, REGISTRATION_STATE_FIELD) == STATE_NOT_REGISTERED
     )
@@ -306,22 +306,28 @@ def test_first_table_row_works_and_each_node_has_own_call_id(
         child.config = with_setting(child.config, "node", "id", node)
         child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
         timekeeper = make()
-        said = [timekeeper.tick(gateway_sets(**how)) for how in ({}, {"gone": True}, {})]
-        assert [seconds for ((_, seconds),) in said] == [300, 0, 300]
+        requested = [
+            timekeeper.tick(gateway_sets(**options)) for options in ({}, {"gone": True}, {})
+        ]
+        assert [seconds for ((_, seconds),) in requested] == [300, 0, 300]
         call_ids.add(timekeeper.requests[0].call_id)
     assert len(call_ids) == 2
 
 
 def test_aor_and_registrar_follow_from_gateway_settings() -> None:
-    said = {"registrar": "sip:reg.example", "contact": "sip:us@192.0.2.100", "aor": "sip:us@a.b"}
-    for given, expected in (
-        (said, said),
+    explicit = {
+        "registrar": "sip:reg.example",
+        "contact": "sip:us@192.0.2.100",
+        "aor": "sip:us@a.b",
+    }
+    for settings, expected in (
+        (explicit, explicit),
         ({"aor": "sip:us@a.b;user=phone"}, {"registrar": "sip:a.b"}),
         ({"username": "us@a.b"}, {"aor": "sip:us@a.b", "registrar": "sip:a.b"}),
         ({"aor": "sip:a.b"}, {"registrar": "sip:a.b"}),
         ({}, {"aor": "sip:us@192.0.2.50", "registrar": ""}),
     ):
-        (entry,) = gateway_sets(**given)["trunk"].members
+        (entry,) = gateway_sets(**settings)["trunk"].members
         assert {name: getattr(entry, name) for name in expected} == expected
     (entry,) = gateway_sets(username="")["trunk"].members
     assert carrier_account_settings(entry) == {}, (

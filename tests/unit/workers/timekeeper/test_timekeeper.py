@@ -133,8 +133,8 @@ def a_gateway(child: ChildProcessContext, now_ms: int) -> None:
 )
 def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, reason, is_often):
     """The test also checks that seconds and milliseconds are not confused."""
-    turns: list[Callable[[float, int], int]] = []
-    monkeypatch.setattr(process, "run_periodic_loop", lambda _, turn: turns.append(turn) or 0)
+    ticks: list[Callable[[float, int], int]] = []
+    monkeypatch.setattr(process, "run_periodic_loop", lambda _, tick: ticks.append(tick) or 0)
     now = time.monotonic() + 600
     reason(child, round(1_000 * now))
     assert process.run(child) == 0
@@ -146,7 +146,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
     child.tables.gateways.write_u64(
         child.tables.gateways.find_row(b"north"), STATE_CHANGED_AT_FIELD, NOW
     )
-    pause_ms = turns[0](now, 1_000 * NOW)
+    pause_ms = ticks[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in child.tables.location.scan(0, 100)[0]] == [b"live@x"]
     assert child.tables.process_table.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
@@ -192,7 +192,7 @@ def test_alarms_survive_statistics_reset(child, lines):
 
 def test_each_exceeded_limit_has_its_log_line(child, lines):
     worker, alarms = child.tables.process_table.counters(3), ErrorCounterLogger(child)
-    said = {
+    line_by_counter = {
         counters.TRANSACTIONS_REFUSED: "too many transactions refused=1",
         counters.INBOX_FULL: "inbox full lost=2",
         counters.RECEIVE_DROPS: "receive queue full lost=3",
@@ -200,10 +200,12 @@ def test_each_exceeded_limit_has_its_log_line(child, lines):
         counters.REMOVALS_FORGOTTEN: "tombstones dropped early records=5 capacity=1000",
         counters.PIPES_FULL: "pipe table full refused=6",
     }
-    for times, column in enumerate(said, 1):
+    for times, column in enumerate(line_by_counter, 1):
         worker.add(column, times)
     alarms.tick(10.0)
-    assert [text in line for text, line in zip(said.values(), lines, strict=True)] == [True] * 6
+    assert [text in line for text, line in zip(line_by_counter.values(), lines, strict=True)] == [
+        True
+    ] * 6
 
 
 def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch):
@@ -216,9 +218,9 @@ def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch)
         binding = Binding(b"sip:a@192.0.2.1")
         binding.expires, binding.origin, binding.version = NOW, origin, 1
         commit_bindings(child.tables.location, name, 0, [binding])
-    gone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
-    gone.version = (NOW - 900) * 1_000 << 16
-    commit_bindings(child.tables.location, b"gone@x", 0, [gone])
+    tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
+    tombstone.version = (NOW - 900) * 1_000 << 16
+    commit_bindings(child.tables.location, b"gone@x", 0, [tombstone])
     sweeper = TableSweeper(child)
     assert sweeper.remove_expired_bindings(NOW + 4) == 1
     assert child.tables.location.count == 2
@@ -227,7 +229,7 @@ def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch)
         1,
         (0, 0),
     )
-    page.set_expiry_cutoffs(gone.version + 1, 0, 5)
+    page.set_expiry_cutoffs(tombstone.version + 1, 0, 5)
     assert sweeper.remove_expired_bindings(NOW + 6) == 0
     assert child.tables.location.count == 0
 
@@ -256,14 +258,18 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
     nodes = child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     storage = StorageSettings(mode="single-instance-sql-write-back")
     child.config = child.config.model_copy(update={"storage": storage})
-    gone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
-    gone.version = (NOW - 900) * 1_000 << 16
-    commit_bindings(child.tables.location, b"gone@x", 0, [gone])
+    tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
+    tombstone.version = (NOW - 900) * 1_000 << 16
+    commit_bindings(child.tables.location, b"gone@x", 0, [tombstone])
     sweeper, page = TableSweeper(child), child.tables.storage_status
-    late = gone.version + 1
-    for stored, known, left in ((gone.version, late, 1), (late, gone.version, 1), (late, late, 0)):
+    late = tombstone.version + 1
+    for stored, replicated, left in (
+        (tombstone.version, late, 1),
+        (late, tombstone.version, 1),
+        (late, late, 0),
+    ):
         page.write(orjson.dumps({PERSISTED_REMOVALS_KEY: {str(LOCATION): stored}}))
-        nodes.set_expiry_cutoffs(known, 0, 5)
+        nodes.set_expiry_cutoffs(replicated, 0, 5)
         sweeper.remove_expired_bindings(NOW)
         assert child.tables.location.count == left
 
@@ -289,12 +295,12 @@ def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatc
     sweeper, left, tables = TableSweeper(child), [], (records, child.tables.destinations)
     locks = [(each, number) for each in tables for number in range(each.lock_stripe_mask + 1)]
     late = 1 << 62
-    turns = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
-    for turn, (before, known, busy) in enumerate(turns):
-        page.set_expiry_cutoffs(before, known, 5)
+    steps = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
+    for index, (before, replicated, busy) in enumerate(steps):
+        page.set_expiry_cutoffs(before, replicated, 5)
         for table, number in busy:
             table.lock_stripe(number)
-        sweeper.tick(100.0 * turn, int(time.time()))
+        sweeper.tick(100.0 * index, int(time.time()))
         for table, number in busy:
             table.arena.unlock(table.stripe_lock_offset(number))
         left.append(tuple(table.count for table in tables))
@@ -312,9 +318,9 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeyp
     for number in range(9):
         put(child, b"here%d@x" % number, 0)
     for number in range(255):
-        gone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
-        gone.version = number + 1
-        commit_bindings(child.tables.location, b"gone%d@x" % number, 0, [gone])
+        tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
+        tombstone.version = number + 1
+        commit_bindings(child.tables.location, b"gone%d@x" % number, 0, [tombstone])
     sweeper = TableSweeper(child)
     for seconds in (10, 20, 30, 40):
         sweeper.tick(float(seconds), NOW)
@@ -323,7 +329,7 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeyp
     sweeper.tick(50.0, NOW)
     assert any("refused=1 registered=9 removed=250 capacity=1000" in line for line in lines)
     for number in range(99):
-        commit_bindings(child.tables.location, b"later%d@x" % number, 0, [gone])
+        commit_bindings(child.tables.location, b"later%d@x" % number, 0, [tombstone])
     pauses.clear()
     sweeper.sweep_tombstones(NOW)
     assert len(pauses) > 1, "all of them, in batches"
@@ -459,15 +465,15 @@ def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("is_followed", [False, True])
 def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeypatch, is_followed):
-    def turns(_: ChildProcessContext, turn: Callable[[float, int], int]) -> list[int]:
-        return [turn(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
+    def run_ticks(_: ChildProcessContext, tick: Callable[[float, int], int]) -> list[int]:
+        return [tick(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
     clock, followed, swept = [100.0], [], []
     timekeeper = SimpleNamespace(reports_answered_calls=is_followed)
     timekeeper.report_answered_calls = lambda now, _: followed.append(now)
     timekeeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
     monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: timekeeper)
-    monkeypatch.setattr(process, "run_periodic_loop", turns)
+    monkeypatch.setattr(process, "run_periodic_loop", run_ticks)
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
     often = [int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)] * 4
     assert process.run(child) == (often if is_followed else [500, 1_000, 250, 1_000])
@@ -504,31 +510,31 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
     used = dict.fromkeys([1_001, 1_002, 1_003], 0)
     load = ProcessCpuSampler(child, used.__getitem__)
 
-    def found() -> list[int]:
+    def loads() -> list[int]:
         columns = (counters.LOAD, counters.LOAD1M, counters.LOAD10M, counters.LOAD_ALL)
         return [slots.counter_total(each) for each in columns]
 
     load.tick(10.0)
-    assert found() == [0, 0, 0, 0]
+    assert loads() == [0, 0, 0, 0]
     used[1_001] += 800_000_000
     used[1_002] += 400_000_000
     load.tick(10.5)  # too early
-    assert found() == [0, 0, 0, 0]
+    assert loads() == [0, 0, 0, 0]
     load.tick(11.0)
-    assert found() == [60, 60, 60, 40]
+    assert loads() == [60, 60, 60, 40]
     load.tick(12.0)
-    assert found()[:3] == [0, 30, 30]
+    assert loads()[:3] == [0, 30, 30]
     for second in range(13, 80):
         load.tick(float(second))
-    assert found()[:3] == [0, 0, round(60 / 69)]
+    assert loads()[:3] == [0, 0, round(60 / 69)]
     slots.release_row(16)
     slots.claim_row(16, 1_004, "udp worker 1", 0)  # replaces a dead worker and counts from now on
     used[1_004] = 1_000
     load.tick(80.0)
-    assert found()[0] == 0
+    assert loads()[0] == 0
     used[1_002] = 0  # the process has exited, but its row remains
     load.tick(81.0)
-    assert found() == [0, 0, 1, 0]
+    assert loads() == [0, 0, 1, 0]
     used[1_003] += 7_200_000_000
     load.tick(85.0)
     columns = (counters.LOAD_ALL, counters.LOAD1M_ALL, counters.LOAD10M_ALL)
@@ -536,20 +542,20 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
     slots.release_row(16), slots.release_row(17)
     used[1_003] += 250_000_000
     load.tick(86.0)
-    assert found()[::3] == [0, 25], "while there is no worker"
+    assert loads()[::3] == [0, 25], "while there is no worker"
 
 
 def test_peak_memory_usage_is_retained(child):
-    load, most, found = (
+    load, row_counters, peaks = (
         ProcessCpuSampler(child),
         child.tables.process_table.counters(child.process_row),
         [],
     )
     for second, before in enumerate((0, 1 << 40), 10):
-        most.set(counters.SHMEM_MAX_USED_SIZE, before)
+        row_counters.set(counters.SHMEM_MAX_USED_SIZE, before)
         load.tick(float(second))
-        found.append(most.get(counters.SHMEM_MAX_USED_SIZE))
-    assert found == [child.tables.location.used_bytes, 1 << 40]
+        peaks.append(row_counters.get(counters.SHMEM_MAX_USED_SIZE))
+    assert peaks == [child.tables.location.used_bytes, 1 << 40]
 
 
 # -- Returning memory to the system ---------------------------------------------------------------
@@ -563,7 +569,7 @@ def test_memory_is_trimmed_once_after_each_flood():
         return 1
 
     ebb = MemoryTrimmer(trim)
-    for taken in (
+    for transactions in (
         0,
         MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1,
         0,
@@ -571,16 +577,16 @@ def test_memory_is_trimmed_once_after_each_flood():
         MIN_PEAK_TRANSACTIONS_FOR_TRIM * 2,
         MIN_PEAK_TRANSACTIONS_FOR_TRIM,
     ):
-        ebb.record_transaction_count(taken)
+        ebb.record_transaction_count(transactions)
     assert trims == []
-    for taken in (
+    for transactions in (
         MIN_PEAK_TRANSACTIONS_FOR_TRIM // 2 - 1,
         3,
         0,
         MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1,
         0,
     ):
-        ebb.record_transaction_count(taken)
+        ebb.record_transaction_count(transactions)
     assert trims == [0]
     ebb.record_transaction_count(MIN_PEAK_TRANSACTIONS_FOR_TRIM)
     ebb.record_transaction_count(0)

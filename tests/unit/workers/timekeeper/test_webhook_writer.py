@@ -61,20 +61,20 @@ def test_each_kind_has_the_fields_that_the_manual_names(timekeeper):
         timekeeper.record_event(
             HistoryEvent(kind, NOW_MS + kind, ALICE, BOB, b"203.0.113.8:5060", phrase=b"\xff<b>")
         )
-    found = {each["type"]: each for each in webhook_events(timekeeper)}
-    assert {*found, "call_started", "call_ended"} == {*WEBHOOK_EVENT_NAMES}
+    event_by_type = {each["type"]: each for each in webhook_events(timekeeper)}
+    assert {*event_by_type, "call_started", "call_ended"} == {*WEBHOOK_EVENT_NAMES}
     rows = [line for line in MANUAL_PAGE.read_text().splitlines() if line.startswith("| `")]
-    for name, event in found.items():
+    for name, event in event_by_type.items():
         like = "registered" if name in ("moved", "unregistered", "expired") else name
         (row,) = (row for row in rows if f"`{like}`" in row.split("|")[1])
         assert all(f"`{field}`" in row for field in event["data"]), row
-    assert found["registered"] == {
+    assert event_by_type["registered"] == {
         "type": "registered",
         "time": (NOW_MS + EventKind.REGISTERED) / 1_000,
         "node": 7,
         "data": {"aor": ALICE.decode(), "source": "203.0.113.8:5060", "user_agent": "\\xff<b>"},
     }
-    assert found["call_failed"]["data"]["callee"] == "sip:" + BOB.decode()
+    assert event_by_type["call_failed"]["data"]["callee"] == "sip:" + BOB.decode()
 
 
 def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, timekeeper):
@@ -110,12 +110,12 @@ def test_events_wait_limited_time_for_outbox_file(child, timekeeper, lines, fail
 
 def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, timekeeper):
     timekeeper.webhook.outbox.close()
-    later, found = EventHistoryWriter(child), []
+    later, results = EventHistoryWriter(child), []
     child.log.add_to_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
     for second in range(62):
         later.tick(float(second), NOW_MS)
-        found.append(len(webhook_events(later)))
-    assert found == [0] * 60 + [1] * 2
+        results.append(len(webhook_events(later)))
+    assert results == [0] * 60 + [1] * 2
 
 
 def test_events_before_files_are_open_are_kept(child, timekeeper):
@@ -141,14 +141,14 @@ def test_expiry_seen_by_several_nodes_is_reported_once(child, timekeeper):
 
 
 def test_flood_of_rejections_evicts_no_other_events(child, timekeeper):
-    refusal = HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
+    rejection = HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
     for number in range(MAX_REJECTED_REQUEST_EVENTS_PER_TICK):
         timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, b"%d@x" % number))
     for number in range(50):
-        timekeeper.record_event(refusal._replace(at_ms=NOW_MS + number))
+        timekeeper.record_event(rejection._replace(at_ms=NOW_MS + number))
     assert len(webhook_events(timekeeper)) == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     for number in range(2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK):
-        timekeeper.record_event(refusal._replace(user=b"%d@x" % number))
+        timekeeper.record_event(rejection._replace(user=b"%d@x" % number))
     timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
     assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     assert (
@@ -156,7 +156,7 @@ def test_flood_of_rejections_evicts_no_other_events(child, timekeeper):
         == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     )
     timekeeper.tick(1.0, NOW_MS)
-    timekeeper.record_event(refusal._replace(user=b"late@x"))
+    timekeeper.record_event(rejection._replace(user=b"late@x"))
     assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 2
 
 
@@ -222,9 +222,9 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
     node.timekeeper.report_answered_calls(1.0, NOW_MS + 1_000)
     assert node.queued_events() == []
     call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    for turn in range(2, 5):
-        node.timekeeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
-        call.on_in_dialog_request(in_dialog_request(b"INFO", turn))
+    for second in range(2, 5):
+        node.timekeeper.report_answered_calls(float(second), NOW_MS + 1_000 * second)
+        call.on_in_dialog_request(in_dialog_request(b"INFO", second))
     (started,) = webhook_events(node.history)
     assert started["type"] == "call_started"
     assert started["data"]["variables"] == VARIABLES
@@ -239,7 +239,7 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
 
 
 @pytest.mark.parametrize(
-    ("is_answered", "looked_ms", "wanted", "events"),
+    ("is_answered", "looked_ms", "event_names", "events"),
     [
         (
             True,
@@ -260,11 +260,11 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
     ],
 )
 def test_short_call_is_kept_until_its_events_are_queued(
-    calls, lines, is_answered, looked_ms, wanted, events
+    calls, lines, is_answered, looked_ms, event_names, events
 ):
     """This holds even when nothing else needs the ended dialog."""
     calls.config = with_setting(calls.config, "dialog", "cdr_file", None)
-    calls.config = with_setting(calls.config, "webhook", "events", wanted)
+    calls.config = with_setting(calls.config, "webhook", "events", event_names)
     calls.log = Log(LoggerSettings("test", 0, False), SharedLogLevels("info"), lines.write)
     node = Node(calls)
     call = node.call(is_answered)
@@ -279,7 +279,7 @@ def test_short_call_is_kept_until_its_events_are_queued(
 
 
 @pytest.mark.parametrize(
-    ("wanted", "looked", "events"),
+    ("event_names", "looked", "events"),
     [
         (WEBHOOK_EVENT_NAMES, True, [("call_started", 0)]),
         (("call_ended",), True, []),
@@ -287,16 +287,16 @@ def test_short_call_is_kept_until_its_events_are_queued(
     ],
 )
 def test_call_answered_between_timekeepers_is_reported_by_next_one(
-    calls, node, wanted, looked, events
+    calls, node, event_names, looked, events
 ):
-    calls.config = with_setting(calls.config, "webhook", "events", wanted)
+    calls.config = with_setting(calls.config, "webhook", "events", event_names)
     if looked:
         node.timekeeper.report_answered_calls(0.0, NOW_MS)
     node.call()
     DialogMaintenance(calls, node.history).report_answered_calls(60.0, NOW_MS + 60_000)
     assert (node.queued_events(), node.timekeeper.reports_answered_calls) == (
         events,
-        wanted == WEBHOOK_EVENT_NAMES,
+        event_names == WEBHOOK_EVENT_NAMES,
     )
 
 
@@ -317,15 +317,15 @@ def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell
 
 def test_calls_that_start_or_end_together_are_all_reported(node):
     """This covers calls from before the first scan and later ones."""
-    made, found = [], []
-    for turn in range(2):
-        made += [node.call(number=number) for number in (2 * turn, 2 * turn + 1)]
-        node.timekeeper.report_answered_calls(float(turn), NOW_MS)
-        found.append(len(node.queued_events()))
-    for call in made:
+    dialogs, results = [], []
+    for iteration in range(2):
+        dialogs += [node.call(number=number) for number in (2 * iteration, 2 * iteration + 1)]
+        node.timekeeper.report_answered_calls(float(iteration), NOW_MS)
+        results.append(len(node.queued_events()))
+    for call in dialogs:
         assert call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     node.timekeeper.tick(9.0, NOW_MS + 9_000)
-    assert (found, node.queued_events()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
+    assert (results, node.queued_events()[4:]) == ([2, 4], [("call_ended", 0)] * 4)
 
 
 def test_corrupt_record_does_not_block_other_calls(node):
@@ -347,15 +347,15 @@ def test_reported_ended_call_does_not_start_again(node):
 def test_only_active_node_reports_call(calls):
     page = calls.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
     calls.config = with_setting(calls.config, "dialog", "sharing_tag", "vip")
-    node, found = Node(calls), []
+    node, results = Node(calls), []
     node.history.tick(0.0, NOW_MS)
     node.call()
-    for turn in range(1, 5):
-        if turn == 3:
+    for second in range(1, 5):
+        if second == 3:
             page.set_sharing_tag_state(b"vip", 1, active=True)
-        node.timekeeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
-        found.append(len(node.queued_events()))
-    assert found == [0, 0, 1, 1]
+        node.timekeeper.report_answered_calls(float(second), NOW_MS + 1_000 * second)
+        results.append(len(node.queued_events()))
+    assert results == [0, 0, 1, 1]
 
 
 def test_only_configured_event_types_are_queued(child, timekeeper):

@@ -78,11 +78,11 @@ def test_received_and_sent_messages_are_copied_in_order(child):
     )
     tap.trace_sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
     copies = ring.pop_batch(10)
-    ways = [(4, SERVER.sockaddr + phone)] * 2 + [
+    expected_addresses = [(4, SERVER.sockaddr + phone)] * 2 + [
         (4 | OUTGOING_MESSAGE_FLAG, SERVER.sockaddr + BY_TLS.sockaddr)
     ]
-    assert [(expected, way) for expected, way, _, _ in copies] == ways
-    times = [moment for _, _, moment, _ in copies]
+    assert [(expected, addresses) for expected, addresses, _, _ in copies] == expected_addresses
+    times = [timestamp for _, _, timestamp, _ in copies]
     assert times[:2] == [TIMESTAMP_NS, TIMESTAMP_NS + 1_000]
     # a response timestamped before its request
     tap.trace_received([(0, phone, times[2] - 500, BYE)])
@@ -102,8 +102,8 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
     others = expected.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
     traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, data) for data in (others, expected)])
     traffic.count_sent([(data, PHONE, 1, None) for data in (others, expected)])
-    way = SERVER.sockaddr + PHONE.sockaddr
-    assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(way, expected)] * 2
+    addresses = SERVER.sockaddr + PHONE.sockaddr
+    assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(addresses, expected)] * 2
 
 
 def test_full_ring_drops_copies_without_blocking(child):
@@ -151,8 +151,8 @@ def test_worker_follows_current_traces(child):
         follower.update_tap()
         assert traffic.tap is tap, "nothing has changed since"
         traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, BYE)])
-        ((_, way, _, _),) = child.tables.traced_messages.pop_batch(9)
-        assert way == address.sockaddr + PHONE.sockaddr
+        ((_, addresses, _, _),) = child.tables.traced_messages.pop_batch(9)
+        assert addresses == address.sockaddr + PHONE.sockaddr
 
 
 class World:
@@ -195,8 +195,10 @@ def test_traces_begin_and_end(child, lines, where):
     with World(child) as world:
         child.tables.inbox(0).pop_batch(9)
         assert [trace.number for trace in world.begin("one", where)] == [1]
-        told = [data for *_, data in child.tables.inbox(0).pop_batch(9)]
-        assert told == [bytes((InternalMessage.TRACES_CHANGED,))], "the worker is notified at once"
+        messages = [data for *_, data in child.tables.inbox(0).pop_batch(9)]
+        assert messages == [bytes((InternalMessage.TRACES_CHANGED,))], (
+            "the worker is notified at once"
+        )
         for number in range(bounds.MAX_CONCURRENT_SIP_TRACES + 3):
             traces = world.begin(f"more {number}", where)
         assert len(traces) == bounds.MAX_CONCURRENT_SIP_TRACES
@@ -232,17 +234,17 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
         tap.trace_received([(0, phone.sockaddr, TIMESTAMP_NS, credentials)])
         tap.trace_sent([(BYE, phone, 0, None)])
         assert world.tracer.run_iteration(0.0, 1_000_000) == MESSAGE_BATCH_INTERVAL_MS
-        there, back = collector.wait_for_line("BYE", 2)
+        sent, received = collector.wait_for_line("BYE", 2)
     source, to = (each.decode().replace("[", "").replace("]", "") for each in ends)
-    shown = credentials.replace(b"Digest a", b"left out")
-    assert there == hep.CapturedMessage(
-        f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", shown
+    redacted = credentials.replace(b"Digest a", b"left out")
+    assert sent == hep.CapturedMessage(
+        f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", redacted
     )
-    assert back.direction == f"{to} -> {source}"
+    assert received.direction == f"{to} -> {source}"
     traced_messages = TracedMessageStore.open_shared(
         str(child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     ).messages_for_call(b"1", 9)
-    assert traced_messages[0] == (TIMESTAMP_NS // 1_000, *ends, b"1", shown)
+    assert traced_messages[0] == (TIMESTAMP_NS // 1_000, *ends, b"1", redacted)
     assert [each[1:3] for each in traced_messages] == [(*ends,), (*ends[::-1],)]
     assert child.tables.process_table.counters(child.process_row).get(TRACED) == 2
 
@@ -255,25 +257,27 @@ def test_configured_trace_never_expires(child):
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
         assert [trace.name for trace in decode_traces(child.tables.traces.read())] == ["for ever"]
         assert child.tables.process_table.counter_total(TRACE_DROPS) == 2
-        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * MESSAGES_PER_BATCH)
-        turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
-        assert turns == [0, MESSAGE_BATCH_INTERVAL_MS], "no sleep after a full batch"
+        world.tap(SERVER).trace_received(
+            [(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * MESSAGES_PER_BATCH
+        )
+        iterations = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
+        assert iterations == [0, MESSAGE_BATCH_INTERVAL_MS], "no sleep after a full batch"
 
 
-@pytest.mark.parametrize(("hours", "kept"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
-def test_traced_messages_are_kept_as_long_as_the_history(child, hours, kept):
+@pytest.mark.parametrize(("hours", "expected"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
+def test_traced_messages_are_kept_as_long_as_the_history(child, hours, expected):
     child.config = with_setting(child.config, "control", "history_hours", hours)
     memory, path = (
         TracedMessageRecorder(child),
         child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
     )
-    now, found = 1_766_300_000, []
+    now, results = 1_766_300_000, []
     for message in (BYE, BYE.replace(b"sip:a", b"sip:" + b"a" * 5_000)):
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, now * 1_000_000, message)
     for later in (3_600, 25 * 3_600, 49 * 3_600) if path.exists() else ():
         memory.tick(float(later), now + later)
-        found.append(len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)))
-    assert found == kept
+        results.append(len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)))
+    assert results == expected
 
 
 def test_disabling_history_stops_storing_traced_messages(child):
@@ -281,18 +285,20 @@ def test_disabling_history_stops_storing_traced_messages(child):
         TracedMessageRecorder(child),
         child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
     )
-    for turn, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
+    for iteration, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
         child.config = with_setting(child.config, "control", "history_hours", hours)
-        memory.tick(100.0 * turn, 1_766_300_000)
+        memory.tick(100.0 * iteration, 1_766_300_000)
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, 1_766_300_000_000_000, BYE)
         assert path.exists() == is_kept
     assert path.stat().st_size >= 16_000_000
 
 
-@pytest.mark.parametrize(("is_held", "kept", "told"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)])
-def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
+@pytest.mark.parametrize(
+    ("is_held", "expected", "logged_count"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)]
+)
+def test_unavailable_message_file_is_retried(child, lines, is_held, expected, logged_count):
     """A previous tracer may still hold the file; a corrupt file is discarded."""
-    path, found = child.config.node.runtime_dir / TRACED_MESSAGES_FILE, []
+    path, results = child.config.node.runtime_dir / TRACED_MESSAGES_FILE, []
     TracedMessageStore.create(str(path), 0).close()
     before = TracedMessageStore.open_exclusive(str(path))
     if not is_held:
@@ -301,12 +307,12 @@ def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
     for now in (1.0, 5.0, 11.0):
         memory.tick(now, 1_766_300_000)
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, TIMESTAMP_NS // 1_000, BYE)
-        found.append(memory._file is not None)
+        results.append(memory._file is not None)
         before.close()
     assert (
-        found,
+        results,
         sum(f'cannot store traced messages reason="{path}' in line for line in lines),
-    ) == (kept, told)
+    ) == (expected, logged_count)
 
 
 def test_reload_changes_collector_of_configured_trace(child):
@@ -359,18 +365,18 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads
             assert len(decode_traces(child.tables.traces.read())) == is_on
 
 
-@pytest.mark.parametrize("is_asked_for", [True, False])
-def test_collector_connection_is_closed_when_trace_ends(child, is_asked_for):
+@pytest.mark.parametrize("is_requested", [True, False])
+def test_collector_connection_is_closed_when_trace_ends(child, is_requested):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
-        child.config = with_setting(child.config, "trace", "hep", None if is_asked_for else url)
+        child.config = with_setting(child.config, "trace", "hep", None if is_requested else url)
         with World(child) as world:
-            world.begin("one", url if is_asked_for else STATUS_PAGE_COLLECTOR)
+            world.begin("one", url if is_requested else STATUS_PAGE_COLLECTOR)
             collector, *_ = world.tracer._collectors.values()
-            with listener.accept()[0] as there:
+            with listener.accept()[0] as connection:
                 child.prepare_reload(child)()  # a reload leaves it connected
-                world.command(b'{"end":"one"}' if is_asked_for else b'{"on":false}')
-                assert (collector.sock, there.recv(9)) == (None, b"")
+                world.command(b'{"end":"one"}' if is_requested else b'{"on":false}')
+                assert (collector.sock, connection.recv(9)) == (None, b"")
 
 
 def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
@@ -386,16 +392,16 @@ def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
 
 
 def test_copy_goes_to_matching_traces_and_expires(child, lines):
-    way, path = (
+    addresses, path = (
         SERVER.sockaddr + PHONE.sockaddr,
         child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
     )
     with socket.create_server(("127.0.0.1", 0)) as listener, World(child) as world:
-        there = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
-        world.begin("one", STATUS_PAGE_COLLECTOR), world.begin("two", there)
-        assert f"trace started name=two collector={there}" in lines[-1]
+        collector_uri = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
+        world.begin("one", STATUS_PAGE_COLLECTOR), world.begin("two", collector_uri)
+        assert f"trace started name=two collector={collector_uri}" in lines[-1]
         for bit in (1, 3):
-            child.tables.traced_messages.push(1 << bit, way, 1_000_000_000_000, BYE)
+            child.tables.traced_messages.push(1 << bit, addresses, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
             world.command(b'{"end":"someone"}')
             with World(child):  # a restarted tracer does not have this connection
@@ -405,9 +411,12 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
             world.command(b'{"end":"two"}')
             assert 'trace ended name=two reason="stopped by command"' in lines[-1]
             assert (two.recv(9), child.tables.process_table.counter_total(TRACED)) == (b"", 1)
-        for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
+        for wall_ms, expected in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
-            assert len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)) == kept
+            assert (
+                len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9))
+                == expected
+            )
         assert wait_ms == IDLE_SLEEP_MS
 
 
@@ -417,9 +426,9 @@ def test_buffer_for_stalled_collector_is_limited(child):
             Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
         )
         packet = bytes(60_000)
-        for turn in range(400):
+        for iteration in range(400):
             collector.send(packet), collector.send(packet)
-            collector.poll(turn / 10)
+            collector.poll(iteration / 10)
         assert collector.dropped_packets > 0
         assert not collector.trace_end_reason  # a configured trace does not end
         listener.accept()[0].close()
@@ -465,17 +474,21 @@ def test_unsent_packets_count_as_lost_when_collector_disconnects():
 
 def test_reconnected_collector_gets_each_packet_once():
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        url, said = f"tcp:127.0.0.1:{listener.getsockname()[1]}", []
+        url, received = f"tcp:127.0.0.1:{listener.getsockname()[1]}", []
         collector = create_trace_collector(Trace(0, "hep", url), 0.0)
-        for began in (0.0, 1.0 + RECONNECT_INTERVAL_S):
+        for now in (0.0, 1.0 + RECONNECT_INTERVAL_S):
             for number in (b"1", b"2", b"3"):
                 collector.send(number)
-                collector.poll(began + int(number) / 10)
-            with listener.accept()[0] as there:
-                collector.poll(began + 0.4)
-                said.append(there.recv(99, socket.MSG_DONTWAIT))
-            collector.poll(began + 1.0)
-        assert (said, collector.dropped_packets, collector.buffered_bytes) == ([b"123"] * 2, 0, 0)
+                collector.poll(now + int(number) / 10)
+            with listener.accept()[0] as connection:
+                collector.poll(now + 0.4)
+                received.append(connection.recv(99, socket.MSG_DONTWAIT))
+            collector.poll(now + 1.0)
+        assert (received, collector.dropped_packets, collector.buffered_bytes) == (
+            [b"123"] * 2,
+            0,
+            0,
+        )
         assert not collector.trace_end_reason, "the configured collector is retried indefinitely"
 
 
@@ -488,11 +501,11 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
             collector.poll(0.0)
         collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
         collector.send(bytes(100_000)), collector.send(bytes(MAX_BUFFERED_BYTES - 99_999))
-        with listener.accept()[0] as there:
-            left, turns = 100_000, 0
-            while left and (turns := turns + 1) < 2_000:
+        with listener.accept()[0] as connection:
+            left, iterations = 100_000, 0
+            while left and (iterations := iterations + 1) < 2_000:
                 collector.poll(0.1)
-                left -= len(there.recv(left)) if is_readable(there, 5) else 0
+                left -= len(connection.recv(left)) if is_readable(connection, 5) else 0
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
         assert (left, collector.dropped_packets, collector.trace_end_reason) == (
@@ -519,14 +532,17 @@ def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ende
 
 
 def test_initially_unreachable_collector_gets_later_packets():
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as there:
-        there.bind(("127.0.0.1", 0))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as collector_socket:
+        collector_socket.bind(("127.0.0.1", 0))
         # rejected locally
         collector = create_trace_collector(Trace(0, "hep", "udp:127.255.255.255:9"), 0.0)
         collector.send(b"first")
-        collector.address = there.getsockname()
+        collector.address = collector_socket.getsockname()
         collector.send(b"second"), collector.close()
-        assert (collector.dropped_packets, there.recv(9, socket.MSG_DONTWAIT)) == (1, b"second")
+        assert (collector.dropped_packets, collector_socket.recv(9, socket.MSG_DONTWAIT)) == (
+            1,
+            b"second",
+        )
 
 
 def test_requested_trace_allows_five_seconds_for_collector_to_listen():

@@ -65,19 +65,19 @@ class Node:
 
     def receive(self, data: bytes) -> int:
         """Receive `data` and return the node it is forwarded to, or 0 if it is handled here."""
-        taken = self.anycast_router.forward_if_owned_by_other_node(0, PHONE, data)
+        is_forwarded = self.anycast_router.forward_if_owned_by_other_node(0, PHONE, data)
         node = self.target_node(data)
-        assert taken == bool(node)
+        assert is_forwarded == bool(node)
         return node
 
     def target_node(self, data: bytes = b"") -> int:
         """Return the node to which the clusterer was asked to send a datagram, or 0 if none."""
-        told = self.mailbox.pop_messages(9)
-        if not told:
+        messages = self.mailbox.pop_messages(9)
+        if not messages:
             return 0
-        assert told[0][0] == ANYCAST_DATAGRAM_MESSAGE_TYPE
-        assert not data or AnycastDatagram.decode(told[0][3:]) == (0, PHONE, data)
-        return int.from_bytes(told[0][1:3], "little")
+        assert messages[0][0] == ANYCAST_DATAGRAM_MESSAGE_TYPE
+        assert not data or AnycastDatagram.decode(messages[0][3:]) == (0, PHONE, data)
+        return int.from_bytes(messages[0][1:3], "little")
 
 
 def nonce_from(node: bytes) -> bytes:
@@ -110,9 +110,15 @@ def test_response_is_forwarded_to_node_that_sent_request(node, via, to):
 def test_response_is_matched_by_listener_via_and_keeps_listener(node):
     node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
-    assert anycast_router_at(node.world, node.mailbox).forward_if_owned_by_other_node(1, PHONE, response)
+    assert anycast_router_at(node.world, node.mailbox).forward_if_owned_by_other_node(
+        1, PHONE, response
+    )
     assert AnycastDatagram.decode(node.mailbox.pop_messages(9)[0][3:]) == (1, PHONE, response)
-    assert node.receive(b"SIP/2.0 200 " + b"1;" * 40) == node.receive(b"SIP/2.0 200 1" + b"1;" * 40) == 0
+    assert (
+        node.receive(b"SIP/2.0 200 " + b"1;" * 40)
+        == node.receive(b"SIP/2.0 200 1" + b"1;" * 40)
+        == 0
+    )
 
 
 @pytest.mark.parametrize("own", [12, 259, 65_535])
@@ -232,8 +238,10 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     request = alice.in_dialog(method, cseq=str(alice.invite.cseq))
     assert node.receive(request) == 0, "the 2xx has been replicated"
     assert node.receive(alice.register()) == node.receive(b"BYE sip:a SIP/2.0\r\n\r\n") == 0
-    shown = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(b"tag=", b"tag=x")
-    assert node.receive(shown) == 0, "this call has no topology hiding"
+    hidden_request = request.replace(request.split()[1], b"sip:bob@192.0.2.9").replace(
+        b"tag=", b"tag=x"
+    )
+    assert node.receive(hidden_request) == 0, "this call has no topology hiding"
     broken = request.replace(request.split()[1], b"sip:192.0.2.100;=;th=2")
     assert node.receive(broken) == 0, "handled locally, without crashing the worker"
     assert store.remove_record(key, store.read_record(key)[1])
@@ -253,11 +261,11 @@ def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
     assert node.anycast_router.forward_if_owned_by_other_node(
         0, PHONE, node.flow.phones["alice"].cancel()
     )
-    told = []
+    announced = []
     for pause in (0.49, 0.02, 1):
         node.flow.run([f"wait {pause}"])
-        told.append(node.target_node())
-    assert told == [0, 2, 0]
+        announced.append(node.target_node())
+    assert announced == [0, 2, 0]
 
 
 def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
@@ -300,7 +308,9 @@ def test_reload_keeps_announced_invites_and_uses_new_via(node):
         "neighbouring workers share the router"
     )
     assert node.receive(alice.cancel()) == 1
-    assert node.receive(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
+    assert (
+        node.receive(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
+    )
 
 
 def test_oldest_announced_invites_are_evicted(node, monkeypatch):
@@ -313,12 +323,12 @@ def test_oldest_announced_invites_are_evicted(node, monkeypatch):
 
 
 def test_invite_is_announced_while_policy_waits(tmp_path):
-    flow, told = Flow(tmp_path), []
+    flow, announced = Flow(tmp_path), []
     flow.run(["world policy=sleep_then_relay", "phone alice 192.0.2.1:5060"])
     flow.world.worker.trying_delay_s = 0.2
-    flow.world.worker.send_to_anycast_peers = told.append
+    flow.world.worker.send_to_anycast_peers = announced.append
     assert flow.run(["invite alice bob", "wait 0.9"]) == []
-    assert told == [flow.phones["alice"].last_sent("INVITE")]
+    assert announced == [flow.phones["alice"].last_sent("INVITE")]
 
 
 def test_response_to_several_nodes_is_copied_to_all(node):
@@ -337,28 +347,28 @@ def test_response_copied_from_peer_stops_retransmissions(node):
     bob = node.flow.phones["bob"]
     node.anycast_router.on_message_broadcast_by_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
     assert node.anycast_router.owner_node_by_pending_invite == {}
-    (answer,) = node.world.collect()
-    assert (answer.to, answer.message.status) == (node.flow.phones["alice"].at, 200)
+    (response,) = node.world.collect()
+    assert (response.to, response.message.status) == (node.flow.phones["alice"].at, 200)
     assert node.flow.run(["wait 40"]) == []
 
 
-@pytest.mark.parametrize("ending", ["reply desk 200", "reply desk 603", "cancel alice"])
-def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending):
+@pytest.mark.parametrize("final_step", ["reply desk 200", "reply desk 603", "cancel alice"])
+def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, final_step):
     """Both nodes have forwarded the INVITE, and each gets responses from one of two phones."""
-    flows, told = [Flow(tmp_path / name) for name in ("one", "two")], []
+    flows, announced = [Flow(tmp_path / name) for name in ("one", "two")], []
     for flow, phone in zip(flows, ("desk", "bob"), strict=True):
         flow.directory.mkdir()
         flow.run(["world dialogs=100", "phone alice 192.0.2.1:5060"])
         flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
         flow.run(["invite alice bob", f"reply {phone} 180"])
     one, two = flows
-    one.world.worker.send_to_anycast_peers = told.append
-    one.run([ending])
-    ended = told.pop()
-    there = anycast_router_at(two.world, mailbox := Mailbox.open(1 << 16))
+    one.world.worker.send_to_anycast_peers = announced.append
+    one.run([final_step])
+    ended = announced.pop()
+    peer_router = anycast_router_at(two.world, mailbox := Mailbox.open(1 << 16))
     (
-        there.on_message_broadcast_by_peer(b"\1\0" + ended),
-        there.on_message_broadcast_by_peer(b"\1\0" + ended),
+        peer_router.on_message_broadcast_by_peer(b"\1\0" + ended),
+        peer_router.on_message_broadcast_by_peer(b"\1\0" + ended),
     )
     (cancel,) = two.world.collect()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
@@ -366,9 +376,9 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
     assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, (
         "only an ACK is sent"
     )
-    there.on_message_broadcast_by_peer(b"\1\0" + ended)
-    assert (told, two.world.collect()) == ([], []), "the call setup ended long ago"
-    assert (there.owner_node_by_pending_invite, mailbox.pop_messages(9)) == ({}, []), (
+    peer_router.on_message_broadcast_by_peer(b"\1\0" + ended)
+    assert (announced, two.world.collect()) == ([], []), "the call setup ended long ago"
+    assert (peer_router.owner_node_by_pending_invite, mailbox.pop_messages(9)) == ({}, []), (
         "no state is kept and nothing is copied again"
     )
 
@@ -390,11 +400,11 @@ def test_credentials_go_to_node_that_issued_nonce(node, start, credentials, to):
 
 def test_requests_waiting_for_replication_are_limited(node, monkeypatch):
     monkeypatch.setattr(siblings, "MAX_REQUESTS_AWAITING_DIALOG", 2)
-    alice, taken = node.flow.phones["alice"], []
+    alice, results = node.flow.phones["alice"], []
     for _ in range(3):
         alice.request("INVITE", "sip:bob@example.com")
-        taken.append(node.anycast_router.forward_if_owned_by_other_node(0, PHONE, alice.cancel()))
-    assert taken == [True, True, False]
+        results.append(node.anycast_router.forward_if_owned_by_other_node(0, PHONE, alice.cancel()))
+    assert results == [True, True, False]
 
 
 def test_message_stays_local_if_mailbox_is_full(node):

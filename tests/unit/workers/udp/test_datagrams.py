@@ -99,10 +99,10 @@ def test_datagrams_arrive_intact_and_in_order_per_call(ours, peers, plain, count
     ours.send(outbox, failed)
     assert failed == []
     for peer in peers:
-        found = arrived(peer, len(expected[to(peer)]))
-        assert sorted(found) == sorted(expected[to(peer)])
+        datagrams = arrived(peer, len(expected[to(peer)]))
+        assert sorted(datagrams) == sorted(expected[to(peer)])
         last: dict[int, int] = defaultdict(int)
-        for call, number in map(call_and_number, found):
+        for call, number in map(call_and_number, datagrams):
             assert last[call] < number
             last[call] = number
 
@@ -158,10 +158,10 @@ def test_full_send_buffer_is_waited_for_until_timeout(peers):
         assert is_readable(deaf, 20_000)
         full.setblocking(False)
         full.connect_ex(deaf.getsockname())
-        ours, began, failed = DatagramSocket(full.fileno(), 0), time.monotonic(), []
+        ours, started_at, failed = DatagramSocket(full.fileno(), 0), time.monotonic(), []
         outbox = [(datagram(1, 1, 200), to(peers[0]), 0, None)]
         ours.send(outbox, failed)
-        assert time.monotonic() - began >= 0.019
+        assert time.monotonic() - started_at >= 0.019
         assert (failed, ours.last_send_errno) == (outbox, errno.EAGAIN)
 
 
@@ -203,8 +203,8 @@ def received(
     """Call `receive` once; return the datagrams kept here and those handed to worker 1."""
     batch: list[tuple[int, bytes, int, bytes]] = []
     ours.receive(dispatch, 0, 0, batch, 64)
-    there = inboxes[1].pop_batch(1000)
-    return [entry[3] for entry in batch], [entry[3] for entry in there]
+    handed_over = inboxes[1].pop_batch(1000)
+    return [entry[3] for entry in batch], [entry[3] for entry in handed_over]
 
 
 def port_of(ours: DatagramSocket) -> tuple[str, int]:
@@ -214,28 +214,34 @@ def port_of(ours: DatagramSocket) -> tuple[str, int]:
 
 
 def test_register_stays_local_and_invite_goes_to_owner(ours, peers, dispatch, inboxes):
-    register, invite = message_for_other_worker(b"REGISTER sip:a"), message_for_other_worker(b"INVITE sip:b@a")
+    register, invite = (
+        message_for_other_worker(b"REGISTER sip:a"),
+        message_for_other_worker(b"INVITE sip:b@a"),
+    )
     for data in (register, invite):
         peers[0].sendto(data, port_of(ours))
     assert received(ours, dispatch, inboxes) == ([register], [invite])
 
 
 def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, dispatch):
-    sources, stranger = (
+    sources, banned_ip = (
         FloodSourceTable.create(
             None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7
         ),
         "127.0.0.9",
     )
-    sources.insert_and_ban(parse_source_key(stranger), 9_000, 0)
+    sources.insert_and_ban(parse_source_key(banned_ip), 9_000, 0)
     ours.guard = FloodGuard(sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int)
     ours.anycast_router = SimpleNamespace(
         forward_if_owned_by_other_node=lambda listener, sockaddr, data: b"theirs" in data
     )
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
-        banned.bind((stranger, 0))
+        banned.bind((banned_ip, 0))
         banned.sendto(b"REGISTER banned", port_of(ours))
-    draining_calls, before = DrainingWorkerCalls.create(None), message_for_other_worker(b"REGISTER sip:a")
+    draining_calls, before = (
+        DrainingWorkerCalls.create(None),
+        message_for_other_worker(b"REGISTER sip:a"),
+    )
     draining_calls.add(datagram_call_id_hash(before))
     dispatch.set_draining_workers([DrainingWorker(1, draining_calls, dispatch.inboxes[1], (0,))])
     for data in (b"REGISTER theirs", before, b"REGISTER ours"):
@@ -264,13 +270,13 @@ def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispat
 def test_receive_honours_batch_limit_and_reports_listener(ours, peers, dispatch):
     from workers.udp.datagrams import DatagramSocket
 
-    third, asked = DatagramSocket(ours.fd, 2), []
+    third, calls = DatagramSocket(ours.fd, 2), []
     third.anycast_router = SimpleNamespace(
-        forward_if_owned_by_other_node=lambda listener, *_: asked.append(listener)
+        forward_if_owned_by_other_node=lambda listener, *_: calls.append(listener)
     )
     for _ in range(3):
         peers[0].sendto(b"REGISTER", port_of(ours))
-    assert (third.receive(dispatch, 0, 0, [], 2), asked) == (2, [2, 2])
+    assert (third.receive(dispatch, 0, 0, [], 2), calls) == (2, [2, 2])
     del third
     assert ours.discard_queued() == 1, "it does not own the descriptor, so it does not close it"
 
@@ -279,8 +285,8 @@ def test_register_backlog_is_spread_across_workers(ours, peers, dispatch, inboxe
     register = message_for_other_worker(b"REGISTER sip:a")
     for _ in range(4 * 64):
         peers[0].sendto(register, port_of(ours))
-    found = [received(ours, dispatch, inboxes) for _ in range(5)]
-    assert [(len(here), len(there)) for here, there in found] == [
+    batches = [received(ours, dispatch, inboxes) for _ in range(5)]
+    assert [(len(local), len(handed_over)) for local, handed_over in batches] == [
         (64, 0),
         (64, 0),
         (0, 64),
@@ -359,6 +365,6 @@ def test_nat_ping_responses_are_collected_separately(ours, peers, dispatch, inbo
         dispatch.keepalive_responses = expected
         for data in (pong, other, pong[:79]):
             peers[0].sendto(data, port_of(ours))
-        here, there = received(ours, dispatch, inboxes)
-        assert len(here + there) == (3 if expected is None else 2)
+        local, handed_over = received(ours, dispatch, inboxes)
+        assert len(local + handed_over) == (3 if expected is None else 2)
     assert dispatch.keepalive_responses == [404 << 32 | 0xCAFE]

@@ -58,12 +58,12 @@ class DispatchSetup:
         """Return the position of the worker that gets a datagram received on `listener`."""
         if not self.dispatch.pass_to_owner_worker(listener, b"address", 9, data):
             return OUR_WORKER
-        for place, inbox in ((OTHER_WORKER, self.inboxes[1]), (DRAINING_WORKER, self.before)):
+        for index, inbox in ((OTHER_WORKER, self.inboxes[1]), (DRAINING_WORKER, self.before)):
             assert inbox is not None
-            if taken := inbox.pop_batch(1):
-                assert taken[0][1:] == (b"address", 9, data)
-                self.listener = taken[0][0]
-                return place
+            if batch := inbox.pop_batch(1):
+                assert batch[0][1:] == (b"address", 9, data)
+                self.listener = batch[0][0]
+                return index
         raise AssertionError("the datagram was lost")
 
 
@@ -97,25 +97,25 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
 
 
 def test_sleeping_worker_is_woken_for_handed_over_request():
-    post, bell = DispatchSetup(), os.eventfd(0, os.EFD_NONBLOCK)
+    post, eventfd = DispatchSetup(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
-    dispatch = CallDispatcher(0, ShardTable.create(None, 2), post.inboxes, [-1, bell], counters)
+    dispatch = CallDispatcher(0, ShardTable.create(None, 2), post.inboxes, [-1, eventfd], counters)
     assert post.inboxes[1].request_wakeup()
     assert not dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OUR_WORKER)[0])
     assert dispatch.pass_stateful_request_to_owner_worker(0, b"address", invite(OTHER_WORKER)[0])
-    assert os.eventfd_read(bell) == 1
-    os.close(bell)
+    assert os.eventfd_read(eventfd) == 1
+    os.close(eventfd)
 
 
 def test_handoffs_and_inbox_overflows_are_counted():
     post, data = DispatchSetup(), invite(OTHER_WORKER)[0].ljust(6_000, b"x")
     assert all(post.dispatch.pass_to_owner_worker(0, b"address", 9, data) for _ in range(20))
     assert post.inboxes[1] is not None
-    given = len(post.inboxes[1].pop_batch(20))
-    assert 0 < given < 20
+    delivered = len(post.inboxes[1].pop_batch(20))
+    assert 0 < delivered < 20
     assert [post.slots.counter_total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)] == [
-        given,
-        20 - given,
+        delivered,
+        20 - delivered,
     ]
 
 
@@ -158,11 +158,11 @@ def test_full_inbox_rejects_message(child):
 
 
 def test_broadcast_reaches_all_workers(child):
-    for place in (0, 1):
-        child.tables.worker_table.init_slot(place, 2, WorkerCommand.DRAIN)
+    for index in (0, 1):
+        child.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
     child.tables.worker_table.increment_version()
     broadcast_to_workers(child, 1, b"news")
-    assert [child.tables.inbox(place).pop_batch(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
+    assert [child.tables.inbox(index).pop_batch(9)[0][-1] for index in (0, 1)] == [b"\1news"] * 2
     while send_internal_message(child, 0, 1, bytes(60_000)):
         pass
     broadcast_to_workers(child, 1, bytes(60_000))
@@ -173,20 +173,20 @@ def test_broadcast_reaches_all_workers(child):
 
 def test_worker_started_after_sender_receives_messages(child):
     """The worker's files are mapped on demand."""
-    place, directory, tables = 5, child.config.node.runtime_dir, child.tables
-    inbox = Inbox.create(str(directory / inbox_file_name(place)), 65_536)
-    draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(place)))
-    for each in (0, place):  # the first has no draining calls
+    index, directory, tables = 5, child.config.node.runtime_dir, child.tables
+    inbox = Inbox.create(str(directory / inbox_file_name(index)), 65_536)
+    draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index)))
+    for each in (0, index):  # the first has no draining calls
         tables.worker_table.init_slot(each, 2, WorkerCommand.DRAIN)
     tables.worker_table.increment_version()
     draining_calls.add(hash_call_id(b"old"))
-    assert [tables.inboxes[place], tables.draining_calls[place]] == [None, None]
+    assert [tables.inboxes[index], tables.draining_calls[index]] == [None, None]
     for number in (1, 2):
-        assert send_internal_message(child, place, number, b"errand")
+        assert send_internal_message(child, index, number, b"errand")
         assert send_to_worker_of_call(child, b"old", number, b"call")
-    told = [data for *_, data in inbox.pop_batch(9)]
-    assert told == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
-    assert None not in (tables.inboxes[place], tables.draining_calls[place]), "each is mapped once"
+    messages = [data for *_, data in inbox.pop_batch(9)]
+    assert messages == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
+    assert None not in (tables.inboxes[index], tables.draining_calls[index]), "each is mapped once"
     assert not send_internal_message(child, CLUSTERER_PSEUDO_WORKER_INDEX, 1, b"there is none")
     streams = WorkerDispatcher(child)
     streams.refresh_draining_workers()

@@ -76,32 +76,32 @@ def wait_with(loop: WorkerEventLoop, poll: Any) -> list[tuple[int, int]]:
 
 
 def test_failing_periodic_callback_does_not_affect_others(loop, world):
-    told: list[str] = []
+    logged: list[str] = []
 
     def fail(now: float) -> None:
         raise RuntimeError("late")
 
     loop.timeout_check_callbacks.extend([float, float, fail])
-    loop.once_per_second_tasks.append(lambda: told.append("second"))
+    loop.once_per_second_tasks.append(lambda: logged.append("second"))
     for now in (10.0, 10.04, 10.06, 11.0):
         loop.run_timers(now)
-    assert told == ["second", "second"]
+    assert logged == ["second", "second"]
     assert [event[1] for event in world.log.events] == ["internal error"] * 3
 
 
 def test_send_failure_is_logged_with_reason(loop, world):
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
-        ours.bind(("127.0.0.1", 0))
-        sender = DatagramSocket(ours.fileno(), 0)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.bind(("127.0.0.1", 0))
+        sender = DatagramSocket(sock.fileno(), 0)
         loop.sockets.append(sender)
         loop.socket_by_listener[0] = sender
         everybody = parse_address(b"127.255.255.255", 5060)
-        gone = address_with_transport(PEER, TLS, 7)
+        closed_flow = address_with_transport(PEER, TLS, 7)
         loop.transaction_layer.outbox = [(OPTIONS_REQUEST, everybody, 0, None)] * 2
         loop.send_outbox()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
-        loop.on_send_failures([(b"SIP/2.0 200 OK\r\nVia: x", gone, 0, None)])
+        loop.on_send_failures([(b"SIP/2.0 200 OK\r\nVia: x", closed_flow, 0, None)])
         assert (
             loop.describe_send_failure(address_with_transport(PEER, TLS), 0)
             == "no streams process is available"
@@ -129,8 +129,8 @@ def test_send_failure_is_logged_with_reason(loop, world):
 
 
 def test_rest_returns_only_events_of_other_descriptors(loop):
-    mine, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
-    assert wait_with(loop, lambda timeout, most: [mine, *others]) == others
+    own_event, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
+    assert wait_with(loop, lambda timeout, limit: [own_event, *others]) == others
     assert loop.counters.get(ids.INBOX_WAKEUPS) == 1
 
 
@@ -141,15 +141,15 @@ def test_only_readable_sockets_are_read(loop):
     first.fd, second.fd = one, other
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 1)  # epoll has not been polled yet
-    assert wait_with(loop, lambda timeout, most: [(other, select.EPOLLIN)]) == []
+    assert wait_with(loop, lambda timeout, limit: [(other, select.EPOLLIN)]) == []
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 2)
-    assert wait_with(loop, lambda timeout, most: [(loop.wake_fd, select.EPOLLIN)]) == []
+    assert wait_with(loop, lambda timeout, limit: [(loop.wake_fd, select.EPOLLIN)]) == []
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 2)
     loop.run_iteration()
     assert (first.reads, second.reads) == (2, 3), "without a poll, every socket is read"
-    wait_with(loop, lambda timeout, most: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
+    wait_with(loop, lambda timeout, limit: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
     loop.run_iteration()
     assert (first.reads, second.reads, loop.counters.get(ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
 
@@ -160,7 +160,7 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     own = DelayedSocket(1_000, 1)
     loop.run_iteration()
     own.fd, loop.sockets_being_read = fds[2], [own]
-    assert wait_with(loop, lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
+    assert wait_with(loop, lambda timeout, limit: [(fd, select.EPOLLIN) for fd in fds]) == []
     loop.run_iteration()
     loop.sockets_being_read = []
     loop.run_iteration()
@@ -208,8 +208,8 @@ def test_datagrams_queued_during_stall_are_dropped(loop, world):
         loop.run_iteration()
     assert loop.sockets_being_read[0].waits == neighbour.waits == 0
     assert counters.get(ids.STALE_DATAGRAMS) == 6
-    _, event, told = world.log.events[-1]
-    assert (event, told["dropped"], told["seconds"] >= 2.5) == ("stood still", 6, True)
+    _, event, logged = world.log.events[-1]
+    assert (event, logged["dropped"], logged["seconds"] >= 2.5) == ("stood still", 6, True)
 
 
 class DelayedSocket(BackloggedSocket):
@@ -263,32 +263,35 @@ class RequestSocket(DelayedSocket):
 
 
 def test_requests_of_one_batch_are_answered_in_one_batch(loop):
-    asked: Any = RequestSocket(17)
-    loop.sockets.append(asked)
-    loop.socket_by_listener[0] = asked
-    loop.sockets_being_read.append(asked)
+    sock: Any = RequestSocket(17)
+    loop.sockets.append(sock)
+    loop.socket_by_listener[0] = sock
+    loop.sockets_being_read.append(sock)
     loop.run_iteration()
-    assert asked.sent == [17]
+    assert sock.sent == [17]
 
 
 def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, monkeypatch):
     """CPU time used before the queue built up does not count."""
-    worked, found = [5.0], []
+    worked, results = [5.0], []
     monkeypatch.setattr(time, "thread_time", lambda: worked[0])
     loop.sockets_being_read.append(DelayedSocket(1_000))  # type: ignore[arg-type]
     for took_ms in (9, 3, 3, 1, 0.4, 3, 3, 3):
         worked[0] += took_ms / 1_000
         assert loop.run_iteration()
-        found.append(loop.batch_size)
-    assert found == [BATCH, 32, 16, 16, 32, 16, MIN_BATCH, MIN_BATCH]
+        results.append(loop.batch_size)
+    assert results == [BATCH, 32, 16, 16, 32, 16, MIN_BATCH, MIN_BATCH]
     loop.sockets_being_read.clear()
     for _ in range(MIN_BATCH + 1):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
-    assert (loop.counters.get(ids.HANDED_IN), loop.backlogged_queue_delay_ns > 0) == (MIN_BATCH, True)
-    for most in (32, BATCH, BATCH):
+    assert (loop.counters.get(ids.HANDED_IN), loop.backlogged_queue_delay_ns > 0) == (
+        MIN_BATCH,
+        True,
+    )
+    for limit in (32, BATCH, BATCH):
         worked[0] += 1.0
-        assert (loop.run_iteration(), loop.batch_size) == (False, most)
+        assert (loop.run_iteration(), loop.batch_size) == (False, limit)
 
 
 def test_standing_queue_activates_load_shedder(loop, world):
@@ -334,13 +337,13 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     loop.sockets_being_read.append(DelayedSocket(3_000_000, 1))  # type: ignore[arg-type]
     loop.once_per_second_tasks.append(lambda: now.append(1_000.25))
     loop.run_iteration()
-    taken = (
+    column = (
         measures.PROCESSING_TIME_COLUMN
         + measures.HISTOGRAM_MESSAGE_CLASSES.index("other request") * measures.COLUMNS_PER_HISTOGRAM
     )
     sums_us = [
         loop.counters.get(each + measures.HISTOGRAM_BUCKET_COUNT)
-        for each in (measures.QUEUE_TIME_COLUMN, taken)
+        for each in (measures.QUEUE_TIME_COLUMN, column)
     ]
     assert sums_us == [3_000, 253_000]
 
@@ -359,7 +362,7 @@ class PongSocket(DelayedSocket):
 
 def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     """Inbox messages and timers are not delayed by this."""
-    sock, now, naps, found = PongSocket(1_000, 0), [1_000.0], [], []
+    sock, now, naps, results = PongSocket(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
     loop.dispatcher.keepalive_responses, loop.sockets_being_read = [], [sock]
@@ -372,21 +375,21 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
         (BATCH, 0),
     ):
         more = loop.run_iteration()
-        wait_with(loop, lambda timeout, most: [(5, select.EPOLLIN)])
-        found.append((more, len(naps)))
-    assert found == [(False, 0), (False, 1), (False, 1), (False, 2), (False, 2), (True, 2)]
-    loop.core.worker.internal_message_handlers[9] = (heard := []).append
+        wait_with(loop, lambda timeout, limit: [(5, select.EPOLLIN)])
+        results.append((more, len(naps)))
+    assert results == [(False, 0), (False, 1), (False, 1), (False, 2), (False, 2), (True, 2)]
+    loop.core.worker.internal_message_handlers[9] = (received := []).append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
     loop.run_iteration()
-    loop.timeout_check_callbacks.append(heard.append), now.append(1_000.25)
+    loop.timeout_check_callbacks.append(received.append), now.append(1_000.25)
     loop.run_iteration()
-    assert heard == [b"news", 1_000.25]
+    assert received == [b"news", 1_000.25]
 
 
 def test_loop_does_not_sleep_while_inbox_has_messages(loop):
     slept: list[float] = []
 
-    def sleep(poll_timeout: float, most: int) -> list[tuple[int, int]]:
+    def sleep(poll_timeout: float, limit: int) -> list[tuple[int, int]]:
         slept.append(poll_timeout)
         return []
 
@@ -455,19 +458,19 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     assert [each.sent for each in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
     assert loop.counters.get(ids.SENT_DATAGRAMS) == 2
-    told = [each[2] for each in world.log.events if each[1] == "send failed"]
-    assert (told[1]["message"], told[1]["reason"]) == (b"x" * 80, "Message too long")
+    logged = [each[2] for each in world.log.events if each[1] == "send failed"]
+    assert (logged[1]["message"], logged[1]["reason"]) == (b"x" * 80, "Message too long")
 
 
 def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
-    heard: list[bytes] = []
-    loop.core.worker.internal_message_handlers[9] = heard.append
+    received: list[bytes] = []
+    loop.core.worker.internal_message_handlers[9] = received.append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
     loop.inbox.push(0, PEER.sockaddr, 0, OPTIONS_REQUEST % 1)
-    loop.once_per_second_tasks.append(lambda: heard.append(b"a second"))
+    loop.once_per_second_tasks.append(lambda: received.append(b"a second"))
     before = time.monotonic()
     assert [data for *_, data in loop.process_internal_messages()] == [OPTIONS_REQUEST % 1]
-    assert (heard, loop.transaction_layer.outbox) == ([b"news", b"a second"], [])
+    assert (received, loop.transaction_layer.outbox) == ([b"news", b"a second"], [])
     assert before <= loop.worker.now <= time.monotonic()
 
 
@@ -475,7 +478,7 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
     now, slept = time.monotonic(), []
     monkeypatch.setattr(time, "monotonic", lambda: now)
 
-    def sleep(timeout: float, most: int) -> list[tuple[int, int]]:
+    def sleep(timeout: float, limit: int) -> list[tuple[int, int]]:
         slept.append(round(timeout, 3))
         return []
 
@@ -512,7 +515,7 @@ def test_handler_runs_once_after_its_descriptor_was_readable(loop, world):
         {good: lambda: calls.append(loop.worker.now), bad: lambda: 1 / 0}
     )
     events = [(fd, select.EPOLLIN) for fd in (good, bad, other)]
-    assert wait_with(loop, lambda timeout, most: events) == events[2:]
+    assert wait_with(loop, lambda timeout, limit: events) == events[2:]
     loop.run_iteration()
     assert calls == [loop.worker.now]
     loop.run_iteration()

@@ -48,16 +48,16 @@ class Harness:
 
     def pinged(self, seconds: int = INTERVAL) -> int:
         """Advance time by `seconds` and return the number of pings sent."""
-        found = []
+        results = []
         for _ in range(5 * seconds):
             self.world.now += 0.2
             self.world.sync_clock()
             self.pinger.tick(self.world.now)
-            found += self.world.collect()
-        self.responses = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in found]
-        self.listeners = {each.listener for each in found}
+            results += self.world.collect()
+        self.responses = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in results]
+        self.listeners = {each.listener for each in results}
         self.keepalive_responses = [parse_ping_response(each) for each in self.responses]
-        return len(found)
+        return len(results)
 
 
 @pytest.fixture
@@ -66,24 +66,24 @@ def harness(child: ChildProcessContext, tmp_path_factory: pytest.TempPathFactory
 
 
 def test_worker_pings_its_share_until_it_has_handed_over(harness):
-    places = harness.child.tables.worker_table
+    worker_table = harness.child.tables.worker_table
     harness.pinged()
     assert 0 < harness.pinged() < PHONES
-    places.set_command(1, WorkerCommand.NO_WORKER)
-    places.increment_version()
+    worker_table.set_command(1, WorkerCommand.NO_WORKER)
+    worker_table.increment_version()
     harness.pinged()  # in this round the other worker's phones may be pinged twice
     assert harness.pinged() == PHONES
-    places.set_command(0, WorkerCommand.NO_WORKER)
-    places.increment_version()
+    worker_table.set_command(0, WorkerCommand.NO_WORKER)
+    worker_table.increment_version()
     assert harness.pinged() == 0
 
 
 def test_two_workers_ping_each_phone_once_between_them(harness):
-    found = []
+    results = []
     for harness.child.index in (0, 1):
         harness.pinged()
-        found.append(harness.pinged())
-    assert (sum(found), 0 in found) == (PHONES, False)
+        results.append(harness.pinged())
+    assert (sum(results), 0 in results) == (PHONES, False)
 
 
 def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
@@ -101,7 +101,7 @@ def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
 def test_ping_response_over_connection_is_not_counted_as_dropped(harness):
     harness.pinged(2 * INTERVAL)
     assert harness.world.deliver(harness.responses[0], address("198.51.100.7:5060")) == []
-    assert [harness.world.count(f"core:{what}_replies") for what in ("rcv", "drop")] == [1, 0]
+    assert [harness.world.count(f"core:{kind}_replies") for kind in ("rcv", "drop")] == [1, 0]
 
 
 def test_worker_without_shards_sends_no_pings(harness):
@@ -127,8 +127,8 @@ def test_ping_interval_follows_settings(harness, interval, rounds):
     )
 
 
-@pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=17")])
-def test_anycast_nodes_mark_their_pings(harness, anycast, named):
+@pytest.mark.parametrize(("anycast", "marker"), [(False, b""), (True, b";node=17")])
+def test_anycast_nodes_mark_their_pings(harness, anycast, marker):
     cluster = harness.child.config.cluster.model_copy(update={"anycast": anycast})
     config = with_setting(harness.child.config, "node", "id", 17)
     harness.child.config = config.model_copy(update={"cluster": cluster})
@@ -136,7 +136,7 @@ def test_anycast_nodes_mark_their_pings(harness, anycast, named):
     harness.child.listeners = [address("192.0.2.1:5060")]
     (via,) = build_server_identity(harness.child).via_prefixes
     assert (harness.pinger.ping_scheduler.via_node_parameter, b";node=17" in via) == (
-        named,
+        marker,
         anycast,
     )
 
@@ -145,7 +145,7 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
     assert harness.pinged(2 * INTERVAL) == harness.world.count("sipherd:nat_pings")
     harness.dispatch.keepalive_responses = [*harness.keepalive_responses[-3:], 481 << 32 | 7]
     harness.pinged(1)
-    own, other = (harness.child.tables.inbox(place).pop_batch(9) for place in (0, 1))
+    own, other = (harness.child.tables.inbox(index).pop_batch(9) for index in (0, 1))
     assert own == []
     assert [data for *_, data in other] == [bytes((InternalMessage.NAT_PING_RESPONSES, 7, 0, 0, 0))]
     assert harness.world.count("core:rcv_replies") == 4
@@ -159,8 +159,8 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
         1,
     )
     harness.pinged(1)
-    told = [data[1:] for *_, data in harness.child.tables.inbox(0).pop_batch(9)]
-    assert array("I", b"".join(told)).tolist() == list(
+    messages = [data[1:] for *_, data in harness.child.tables.inbox(0).pop_batch(9)]
+    assert array("I", b"".join(messages)).tolist() == list(
         range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)
     )
 

@@ -55,9 +55,9 @@ class Loop:
         self.clock = Clock()
         self.results: list[NextHopResult] = []
         settings = {"timeout": 0.05, "tries": 1, "deadline": 30.0, "hosts_file": NO_FILE} | settings
-        named = settings.pop("named", [] if "servers_file" in settings else [server.address])
+        servers = settings.pop("named", [] if "servers_file" in settings else [server.address])
         self.resolver = DnsResolver(
-            named,
+            servers,
             on_socket=self.on_socket,
             clock=self.clock,
             random_float=lambda: 0.0,
@@ -154,9 +154,9 @@ def test_naptr_and_srv_lead_to_addresses(loop, server):
         ("main.example.com", "A"): ["192.0.2.1", "192.0.2.2"],
         ("backup.example.com", "A"): ["192.0.2.3"],
     }
-    found = loop.resolve(b"Example.com")
-    assert sorted(found[:2]) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
-    assert found[2:] == [b"192.0.2.3:5060"]
+    resolved = loop.resolve(b"Example.com")
+    assert sorted(resolved[:2]) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
+    assert resolved[2:] == [b"192.0.2.3:5060"]
     assert server.queries[:2] == [("example.com", "NAPTR"), ("_sip._udp.example.com", "SRV")]
     assert (loop.resolver.query_count, loop.resolver.failure_count) == (4, 0)
     assert loop.resolver.outstanding_query_count == 0
@@ -165,8 +165,8 @@ def test_naptr_and_srv_lead_to_addresses(loop, server):
 def test_lookup_continues_past_cached_and_pending_names(make_loop, server):
     loop, names = make_loop(transports=(UDP, TCP)), ("known", "asked", "new")
     server.zone = {(f"{name}.example", "A"): [f"192.0.2.{n}"] for n, name in enumerate(names)}
-    places = [f"{n} 0 5060 {name}.example." for n, name in enumerate(names)]
-    server.zone["_sip._tcp.example", "SRV"] = places
+    srv_records = [f"{n} 0 5060 {name}.example." for n, name in enumerate(names)]
+    server.zone["_sip._tcp.example", "SRV"] = srv_records
     assert loop.resolve(b"known.example", 5060)
     server.ignored_names = {"asked.example", "new.example"}
     loop.resolver.resolve(b"asked.example", 5060, b"", lambda _: None)
@@ -235,8 +235,8 @@ def test_short_names_use_search_list(server, tmp_path, make_loop, monkeypatch):
         "options ndots:2 ndots:x\noptions timeo:1\n# ndots:1\n"
     )
     host, port = server.address.split(":")
-    named = {"servers": [host], "udp_port": int(port)}
-    monkeypatch.setattr("pycares.Channel", lambda **given: Channel(**(given | named)))
+    settings = {"servers": [host], "udp_port": int(port)}
+    monkeypatch.setattr("pycares.Channel", lambda **arguments: Channel(**(arguments | settings)))
     server.zone = {
         ("near", "A"): ["192.0.2.9"],
         ("third.last.example", "A"): ["192.0.2.10"],
@@ -285,26 +285,26 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
         assert loop.has_wanted_to_write, (
             "the query is sent as soon as the connection is established"
         )
-        with listener.accept()[0] as there:
-            wait_for(there)
-            answer = server.build_response(there.recv(4_096)[2:], by_tcp=True)
-            there.sendall(len(answer).to_bytes(2, "big") + answer)
+        with listener.accept()[0] as connection:
+            wait_for(connection)
+            response = server.build_response(connection.recv(4_096)[2:], by_tcp=True)
+            connection.sendall(len(response).to_bytes(2, "big") + response)
             (located,) = loop.run(1)
     assert [target.host for target in located.targets] == [b"192.0.2.1"]
 
 
 def test_answer_ttl_is_minimum_of_record_ttls():
     for ttls, expected in (((70, 5, 60), 5), ((70, -1), 60), ((0, 9), 0)):  # -1: unknown to c-ares
-        found = [SimpleNamespace(host="192.0.2.1", ttl=ttl) for ttl in ttls]
-        assert make_dns_result("A", found, None).ttl == expected
+        records = [SimpleNamespace(host="192.0.2.1", ttl=ttl) for ttl in ttls]
+        assert make_dns_result("A", records, None).ttl == expected
 
 
 def test_all_fields_of_each_record_type_are_converted():
     hosts = [SimpleNamespace(host=f"192.0.2.{n}", ttl=7) for n in range(3)]
     assert make_dns_result("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
     assert make_dns_result("A", [], None) == DnsResult(failed=False)
-    place = SimpleNamespace(priority=1, weight=2, port=3, host="Gw.Example.", ttl=7)
-    assert make_dns_result("SRV", [place], None) == DnsResult((Srv(1, 2, 3, b"gw.example"),), 7)
+    srv = SimpleNamespace(priority=1, weight=2, port=3, host="Gw.Example.", ttl=7)
+    assert make_dns_result("SRV", [srv], None) == DnsResult((Srv(1, 2, 3, b"gw.example"),), 7)
     texts = {"flags": "s", "service": "sip+d2t", "regex": "!a!B!", "replacement": "_Sip.Example."}
     dns_answer = make_dns_result(
         "NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None
@@ -406,9 +406,9 @@ def test_literals_hosts_file_and_invalid_names_need_no_query(server, tmp_path, m
         (b"not a name", []),
         (b"hidden.onion", []),  # RFC 7686 §2
     ):
-        found: list[NextHopResult] = []
-        loop.resolver.resolve(host, 0, b"", found.append)
-        assert [target.hostport for target in found[0].targets] == expected
+        resolved: list[NextHopResult] = []
+        loop.resolver.resolve(host, 0, b"", resolved.append)
+        assert [target.hostport for target in resolved[0].targets] == expected
     assert loop.resolver.sockets_to_watch() == {}
 
 
@@ -463,22 +463,22 @@ def test_new_nameservers_are_noticed_and_get_pending_queries(
         return Channel(**options)
 
     monkeypatch.setattr("pycares.Channel", channel)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as gone:
-        gone.bind(("127.0.0.1", 0))
-        conf.write_text(f"nameserver 127.0.0.1:{gone.getsockname()[1]}\n")
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as dead_server:
+        dead_server.bind(("127.0.0.1", 0))
+        conf.write_text(f"nameserver 127.0.0.1:{dead_server.getsockname()[1]}\n")
         loop = make_loop(servers_file=str(conf), timeout=20.0)
         server.zone = {("old.example", "A"): ["192.0.2.1"], ("new.example", "A"): ["192.0.2.2"]}
         loop.resolver.resolve(b"old.example", 5060, b"", loop.results.append)
-        assert gone.recv(4_096)
+        assert dead_server.recv(4_096)
         conf.unlink()
         loop.clock.ahead = 1.0
         loop.resolver.resolve(b"other.example", 5060, b"", lambda _: None)
-        assert gone.recv(4_096), "a file that is briefly missing does not count as changed"
+        assert dead_server.recv(4_096), "a file that is briefly missing does not count as changed"
         replace(conf, f"nameserver {server.address}\n")
         loop.clock.ahead = 2.0
         loop.resolver.resolve(b"new.example", 5060, b"", loop.results.append)
-        found = {located.targets[0].hostport for located in loop.run(2)}
-    assert found == {b"192.0.2.1:5060", b"192.0.2.2:5060"}
+        resolved = {located.targets[0].hostport for located in loop.run(2)}
+    assert resolved == {b"192.0.2.1:5060", b"192.0.2.2:5060"}
 
 
 def test_callback_may_start_another_lookup(loop, server):

@@ -34,8 +34,10 @@ ROUTES_BY_HOST = {
 
 def address_table(interfaces: dict[str, int], prefix: int = 24) -> LocalAddressTable:
     """Return the address table of a host with these addresses and interfaces."""
-    found = [address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()]
-    return table_after_dump(*map(link, set(interfaces.values())), *found)
+    messages = [
+        address(ipaddress.ip_address(ip), at, prefix=prefix) for ip, at in interfaces.items()
+    ]
+    return table_after_dump(*map(link, set(interfaces.values())), *messages)
 
 
 class FakeRouting:
@@ -78,25 +80,30 @@ def test_listeners_on_route_interface_are_selected():
 def test_one_interface_may_be_in_two_networks(source, prefix, bits):
     ips = ("10.0.0.5", "10.0.0.6", "10.0.0.7", "203.0.113.5", "198.51.100.5")
     own = address_table(dict.fromkeys(ips, 2), prefix)
-    way = KernelRoute(2, ipaddress.ip_address(source))
-    ways = ListenerSelector(dict(enumerate(LISTENERS[:3])), lambda _: way, lambda: own)
-    assert ways(Address.parse(b"192.0.2.1", 5060)) == bits
+    route = KernelRoute(2, ipaddress.ip_address(source))
+    selector = ListenerSelector(dict(enumerate(LISTENERS[:3])), lambda _: route, lambda: own)
+    assert selector(Address.parse(b"192.0.2.1", 5060)) == bits
 
 
 @pytest.mark.parametrize("prefixes", [(32, 24), (24, 32), (8, 24), (24, 8)])
 def test_host_address_or_address_in_wider_network_counts_as_near(prefixes):
     """The kernel would send from 10.1.0.7, which has no listener."""
     ips = map(ipaddress.ip_address, ("10.0.0.5", "10.1.0.7", "203.0.113.5", "10.1.0.8"))
-    found = [address(ip, prefix=n) for ip, n in zip(ips, (*prefixes, 24, 24), strict=True)]
-    own, way = table_after_dump(link(2), *found), KernelRoute(2, ipaddress.ip_address("10.1.0.7"))
+    messages = [address(ip, prefix=n) for ip, n in zip(ips, (*prefixes, 24, 24), strict=True)]
+    own, route = (
+        table_after_dump(link(2), *messages),
+        KernelRoute(2, ipaddress.ip_address("10.1.0.7")),
+    )
     listeners = dict(enumerate([*LISTENERS[:2], Address.parse(b"10.1.0.8", 5060)]))
-    ways = ListenerSelector(listeners, lambda _: way, lambda: own)
-    assert ways(LISTENERS[2]) == (0b111 if prefixes[1] == 32 else 0b101)
+    selector = ListenerSelector(listeners, lambda _: route, lambda: own)
+    assert selector(LISTENERS[2]) == (0b111 if prefixes[1] == 32 else 0b101)
 
 
 def test_listener_with_absent_address_does_not_match_missing_route():
-    ways = ListenerSelector(dict(enumerate(LISTENERS)), lambda _: KernelRoute(), table_after_dump)
-    assert ways(LISTENERS[0]) == 0
+    selector = ListenerSelector(
+        dict(enumerate(LISTENERS)), lambda _: KernelRoute(), table_after_dump
+    )
+    assert selector(LISTENERS[0]) == 0
 
 
 def test_route_is_cached_for_ten_seconds():
@@ -113,8 +120,10 @@ def test_route_is_cached_for_ten_seconds():
 def test_new_local_address_is_used_within_seconds():
     now, machines = [0.0], iter([address_table({"10.0.0.5": 2}), address_table(INTERFACES)])
     listeners = dict(enumerate(LISTENERS))
-    ways = ListenerSelector(listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0])
-    assert [ways(LISTENERS[1]) for now[0] in (0.0, 10.0)] == [0b001, 0b101]
+    selector = ListenerSelector(
+        listeners, lambda _: KernelRoute(2), machines.__next__, lambda: now[0]
+    )
+    assert [selector(LISTENERS[1]) for now[0] in (0.0, 10.0)] == [0b001, 0b101]
 
 
 def test_one_listener_needs_no_routes():
@@ -129,16 +138,16 @@ def test_one_listener_needs_no_routes():
 
 
 def test_listeners_of_streams_have_their_own_numbers():
-    ways = create_listener_selector(
+    selector = create_listener_selector(
         [Address.parse(b"127.0.0.1", 5060)], [Address.parse(b"192.0.2.1", 5060)]
     )
-    assert ways is not None
-    assert ways(Address.parse(b"127.0.0.9", 5060)) == 1
-    ways = create_listener_selector(
+    assert selector is not None
+    assert selector(Address.parse(b"127.0.0.9", 5060)) == 1
+    selector = create_listener_selector(
         [Address.parse(b"192.0.2.1", 5060)], [Address.parse(b"127.0.0.1", 5060)]
     )
-    assert ways is not None
-    assert ways(Address.parse(b"127.0.0.9", 5060)) == 1 << FIRST_STREAM_LISTENER_ID
+    assert selector is not None
+    assert selector(Address.parse(b"127.0.0.9", 5060)) == 1 << FIRST_STREAM_LISTENER_ID
 
 
 def test_netlink_route_responses_are_parsed():
@@ -160,6 +169,6 @@ def test_netlink_route_responses_are_parsed():
 def test_the_kernel_knows_its_loopback():
     loopback = read_local_addresses().interface_index_of_address(ipaddress.ip_address("127.0.0.1"))
     assert query_kernel_route(b"127.0.0.9").interface_index == loopback != 0
-    there_or_none = read_local_addresses().interface_index_of_address(ipaddress.ip_address("::1"))
-    assert query_kernel_route(b"::1").interface_index == there_or_none
+    interface = read_local_addresses().interface_index_of_address(ipaddress.ip_address("::1"))
+    assert query_kernel_route(b"::1").interface_index == interface
     assert read_local_addresses().interface_index_of_address(ipaddress.ip_address("192.0.2.1")) == 0

@@ -37,8 +37,8 @@ def counters() -> Counters:
 
 @pytest.mark.parametrize("method", measures.COUNTED_SIP_METHODS[:-1])
 def test_every_method_is_known(method):
-    found = method_index(method.encode() + b" sip:a@b SIP/2.0\r\n")
-    assert measures.COUNTED_SIP_METHODS[found] == method
+    index = method_index(method.encode() + b" sip:a@b SIP/2.0\r\n")
+    assert measures.COUNTED_SIP_METHODS[index] == method
 
 
 @pytest.mark.parametrize(
@@ -77,8 +77,8 @@ def test_times_map_to_histogram_buckets():
 def test_batch_is_counted_and_its_latency_recorded(counters):
     traffic = TrafficStats(counters)
     register, ringing = b"REGISTER sip:b SIP/2.0\r\n", b"SIP/2.0 180 Ringing\r\n"
-    here = [(0, b"", 0, register), (0, b"", 0, register), (1, b"", 0, ringing)]
-    traffic.count_received(here)
+    batch = [(0, b"", 0, register), (0, b"", 0, register), (1, b"", 0, ringing)]
+    traffic.count_received(batch)
     traffic.count_received([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, b"\x01INVITE")])
     traffic.count_sent([(b"SIP/2.0 200 OK\r\n", PEER, 0, None), (b"BYE sip:a SIP", PEER, 0, None)])
     traffic.record_latency(2_000_000, 400_000)
@@ -140,12 +140,12 @@ def test_differences_are_added_and_gauges_set(child):
     resolver.query_count, resolver.slow_query_count, resolver.failure_count = 13, 11, 12
     tallies.publish_counts()
     tallies.publish_counts()
-    found = {
+    counts = {
         name: n
         for name, n in zip(ids.COUNTER_NAMES, slots.counter_totals(ids.COUNTER_COUNT), strict=True)
         if n
     }
-    assert found == {
+    assert counts == {
         "tm:inuse_transactions": 2,
         "tm:retransmission_req_T1_1": 1,
         "sipherd:dns_queries": 13,
@@ -160,37 +160,37 @@ def test_differences_are_added_and_gauges_set(child):
 
 def test_drop_count_handles_kernel_counter_wraparound(counters):
     """The kernel's counter has 32 bits per socket, and sockets outlive workers."""
-    counted, found = [2**32 - 5, 30], []
+    counted, counts = [2**32 - 5, 30], []
     sockets: Any = [SimpleNamespace(kernel_drop_count=lambda n=n: counted[n]) for n in (0, 1)]
     layer, resolver = TransactionLayer(TimerConfig(), 100), DnsResolver(hosts_file="/dev/null")
     tallies = WorkerCounterPublisher(counters, layer, resolver, LocationErrorCounts(), sockets)
     tallies.start_counting_kernel_drops(None)
     for counted[:] in ((2**32 - 1, 40), (6, 40), (2**30, 50)):
         tallies.publish_counts()
-        found.append(counters.get(ids.RECEIVE_DROPS))
-    assert found == [14, 21, 2**30 + 25]
+        counts.append(counters.get(ids.RECEIVE_DROPS))
+    assert counts == [14, 21, 2**30 + 25]
 
 
 def test_receive_drops_are_read_from_socket(child):
     with (
-        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours,
-        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs,
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver,
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender,
     ):
-        ours.bind(("127.0.0.1", 0))
-        ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+        receiver.bind(("127.0.0.1", 0))
+        receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         layer = TransactionLayer(TimerConfig(), 100)
         tallies = WorkerCounterPublisher(
             child.tables.process_table.counters(3),
             layer,
             DnsResolver(hosts_file="/dev/null"),
             LocationErrorCounts(),
-            [DatagramSocket(ours.fileno(), 0)],
+            [DatagramSocket(receiver.fileno(), 0)],
         )
         slots, row = child.tables.process_table, child.tables.process_table.counters(3)
         row.set(ids.RECEIVE_DROPS, 7)  # from the sockets of a previous worker in this row
         assert tallies.start_counting_kernel_drops(None) == -7
         for _ in range(50):
-            theirs.sendto(b"x" * 1_000, ours.getsockname())
+            sender.sendto(b"x" * 1_000, receiver.getsockname())
         tallies.publish_counts()
         tallies.publish_counts()
         dropped = slots.counter_total(ids.RECEIVE_DROPS) - 7

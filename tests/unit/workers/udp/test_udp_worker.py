@@ -110,9 +110,9 @@ V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
 
 
 @pytest.mark.parametrize(
-    ("listeners", "asked"), [([V4], ["A"]), ([V6], ["AAAA"]), ([V6, V4, V4], ["A", "AAAA"])]
+    ("listeners", "record_types"), [([V4], ["A"]), ([V6], ["AAAA"]), ([V6, V4, V4], ["A", "AAAA"])]
 )
-def test_resolver_queries_only_address_families_of_listeners(listeners, asked, child):
+def test_resolver_queries_only_address_families_of_listeners(listeners, record_types, child):
     server = DnsServer()
     settings = Settings.model_validate({"nameservers": [server.address], "timeout_seconds": 0.5})
     child.config = child.config.model_copy(update={"resolver": settings})
@@ -121,10 +121,10 @@ def test_resolver_queries_only_address_families_of_listeners(listeners, asked, c
     with server.socket:
         resolver.resolve(b"gw.example.net", 5060, b"", lambda located: None)
         server.socket.settimeout(20)
-        for _ in asked:
+        for _ in record_types:
             server.handle()
         resolver.close()
-    assert sorted(kind for _, kind in server.queries) == asked
+    assert sorted(kind for _, kind in server.queries) == record_types
 
 
 def test_the_resolver_knows_each_name_server_and_each_transport(child):
@@ -168,20 +168,20 @@ def test_the_registrar_follows_its_settings(child):
 def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tmp_path_factory):
     teams = {"uri": "sip:192.0.2.50", "our_name": "sbc.example.com:5061", "enabled": False}
 
-    def configure(engine: str) -> None:
+    def configure(relay: str) -> None:
         child.config = Config.model_validate(
             {
                 "node": child.config.node,
                 "gateways": {"phones": {"members": {"teams": teams}, "silence": 3}},
-                "media": {"rtpengine": [engine], "music": f"/{engine}.wav"},
+                "media": {"rtpengine": [relay], "music": f"/{relay}.wav"},
             }
         )
 
     configure("192.0.2.7:2223")
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
     worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
-    engines = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd: None))
-    follower = GatewayUpdater(child, worker, engines)
+    relay_updater = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd: None))
+    follower = GatewayUpdater(child, worker, relay_updater)
     gateways = worker.features.get(Gateways)
     assert [*gateways.sources.addresses_by_name()] == ["teams"], (
         "its requests are recognised by source address"
@@ -228,10 +228,10 @@ def run_initial_wait(
     """Run `UdpWorker.wait_for_initial_data`; return the datagrams it processed and what it logged
     or counted.
     """
-    taken, said, ordered = [], [], chain(orders, repeat(None))
+    processed, reported, ordered = [], [], chain(orders, repeat(None))
     worker: Any = SimpleNamespace(
         process_context=SimpleNamespace(
-            predecessor_last_heartbeat_at=beaten_at, log=SimpleNamespace(warning=said.append)
+            predecessor_last_heartbeat_at=beaten_at, log=SimpleNamespace(warning=reported.append)
         ),
         database_lists=lists[0],
         gateways=lists[1],
@@ -239,34 +239,34 @@ def run_initial_wait(
         policy_tasks=SimpleNamespace(run_start_handlers=lambda: None),
         loop=SimpleNamespace(
             process_internal_messages=listen,
-            core=SimpleNamespace(receive_batch=taken.extend),
-            counters=SimpleNamespace(add=lambda *counted: said.append(counted)),
+            core=SimpleNamespace(receive_batch=processed.extend),
+            counters=SimpleNamespace(add=lambda *counted: reported.append(counted)),
         ),
     )
-    places = SimpleNamespace(get_command=lambda _: next(ordered))
+    worker_table = SimpleNamespace(get_command=lambda _: next(ordered))
     worker.lifecycle = SimpleNamespace(
-        worker_table=places, worker_index=0, wait_for_supervisor=lambda _: is_supervised
+        worker_table=worker_table, worker_index=0, wait_for_supervisor=lambda _: is_supervised
     )
     UdpWorker.wait_for_initial_data(worker)
-    return taken, said
+    return processed, reported
 
 
 def test_lists_are_applied_in_iteration_in_which_they_arrive():
-    lists, turns = (Lists(), Lists()), []
+    lists, iterations = (Lists(), Lists()), []
 
     def listen() -> list[int]:
-        turns.append(len(turns))
-        for each, turn in zip(lists, (1, 2), strict=True):
-            each.is_published = len(turns) > turn
-        return turns[-1:]
+        iterations.append(len(iterations))
+        for each, iteration in zip(lists, (1, 2), strict=True):
+            each.is_published = len(iterations) > iteration
+        return iterations[-1:]
 
     assert run_initial_wait(listen, lists) == ([0, 1, 2], [])
 
 
 def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
     monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", 0.01)
-    said = run_initial_wait(list, (Lists(), Lists()), beaten_at=5.0)
-    assert said == ([], ["serving before the database is fully loaded"])
+    reported = run_initial_wait(list, (Lists(), Lists()), beaten_at=5.0)
+    assert reported == ([], ["serving before the database is fully loaded"])
     monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", -1.0)
     assert run_initial_wait(list, (Lists(), Lists()), orders=(None, WorkerCommand.EXIT)) == ([], [])
 
@@ -276,15 +276,15 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
         [b"x"] * (MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2),
         (None, None, None, WorkerCommand.EXIT),
     )
-    found = run_initial_wait(waiting.copy, (Lists(), Lists()), orders=orders)
-    assert found == ([], [(INBOX_FULL, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2), (
+    results = run_initial_wait(waiting.copy, (Lists(), Lists()), orders=orders)
+    assert results == ([], [(INBOX_FULL, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2), (
         "drops start with the third batch"
     )
     assert run_initial_wait(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
     lists = Lists(), Lists()
     lists[0].is_published = lists[1].is_published = True
-    taken, _ = run_initial_wait(lambda: [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP + 2)], lists)
-    assert taken == [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP)], (
+    processed, _ = run_initial_wait(lambda: [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP + 2)], lists)
+    assert processed == [*range(MAX_DATAGRAMS_BUFFERED_AT_STARTUP)], (
         "the newest datagrams are dropped, as by a full socket"
     )
 
@@ -292,10 +292,10 @@ def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
 def test_latest_gateways_are_loaded_before_first_call():
     lists = Lists(), Lists()
     lists[0].is_initial_load_done = lists[1].is_initial_load_done = True
-    lists[1].apply_updates_from_shared_memory = lambda: found.append("gateways")
-    found: list[str] = []
+    lists[1].apply_updates_from_shared_memory = lambda: results.append("gateways")
+    results: list[str] = []
     run_initial_wait(list, lists)
-    assert found == ["gateways"]
+    assert results == ["gateways"]
 
 
 def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
@@ -323,12 +323,12 @@ def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
 )
 def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, serves):
     with worker_with_settings(child, tmp_path / "own") as harness:
-        places, lifecycle, told = harness.worker_table, harness.worker.lifecycle, []
-        places.set_command(0, command)
-        child._report_ready = lambda: told.append("up")
-        assert (lifecycle.wait_until_started(), told) == (serves, ["up"])
-        assert places.phase(0) is WorkerPhase.READY
-        places.set_command(0, WorkerCommand.INITIALIZE)
+        worker_table, lifecycle, notifications = harness.worker_table, harness.worker.lifecycle, []
+        worker_table.set_command(0, command)
+        child._report_ready = lambda: notifications.append("up")
+        assert (lifecycle.wait_until_started(), notifications) == (serves, ["up"])
+        assert worker_table.phase(0) is WorkerPhase.READY
+        worker_table.set_command(0, WorkerCommand.INITIALIZE)
         os.eventfd_write(child.stop_fd, 1)
         assert lifecycle.wait_for_supervisor(20_000), "a command is waiting"
         assert lifecycle.supervisor_fd_poller.poll(0) == [], "the wakeup has been consumed"
@@ -370,13 +370,13 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
 
 
 def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
-    places, found = WorkerTable.create(), []
-    for place in (0, 1):
-        places.init_slot(place, place + 1, WorkerCommand.DRAIN)
-    dispatch = SimpleNamespace(set_draining_workers=lambda them: found.append(len(them)))
+    worker_table, results = WorkerTable.create(), []
+    for index in (0, 1):
+        worker_table.init_slot(index, index + 1, WorkerCommand.DRAIN)
+    dispatch = SimpleNamespace(set_draining_workers=lambda them: results.append(len(them)))
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker_table, lifecycle.worker_index, lifecycle.current_command = (
-        places,
+        worker_table,
         1,
         WorkerCommand.SERVE,
     )
@@ -384,13 +384,13 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
     lifecycle.event_loop = SimpleNamespace(dispatcher=dispatch)  # type: ignore[assignment]
     lifecycle.on_worker_table_change()
     for order in (WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, WorkerCommand.NO_WORKER):
-        places.set_command(0, order)
+        worker_table.set_command(0, order)
         lifecycle.on_worker_table_change()
     for generation in (2, 3):
-        places.init_slot(0, generation, WorkerCommand.DRAIN)
+        worker_table.init_slot(0, generation, WorkerCommand.DRAIN)
         lifecycle.on_worker_table_change()
-    places.arena.close()
-    assert found == [1, 0, 0, 0, 0]
+    worker_table.arena.close()
+    assert results == [1, 0, 0, 0, 0]
 
 
 def test_answered_calls_are_no_unfinished_work():
@@ -470,58 +470,58 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 def wakes_only_one(poller: select.epoll, fd: int) -> bool:
     """Return True if `fd` is registered with EPOLLEXCLUSIVE."""
-    said = Path(f"/proc/self/fdinfo/{poller.fileno()}").read_text()
-    (events,) = re.findall(rf"tfd: +{fd} events: +(\w+)", said)
+    fdinfo = Path(f"/proc/self/fdinfo/{poller.fileno()}").read_text()
+    (events,) = re.findall(rf"tfd: +{fd} events: +(\w+)", fdinfo)
     return bool(int(events, 16) & select.EPOLLEXCLUSIVE)
 
 
 def test_neighbour_socket_is_polled_only_while_watched(pair):
-    ours, theirs = pair
+    ours, neighbour = pair
     counters = FakeCounters()
     own = SimpleNamespace(anycast_router="siblings")
-    turn: Any = SimpleNamespace(
+    loop_stub: Any = SimpleNamespace(
         counters=counters,
         next_worker_sockets={},
         readable_next_worker_sockets=[],
         flood_guard="guard",
         sockets=[own],
     )
-    quiet, borrowed = (SimpleNamespace(fd=each.fileno(), guard=None) for each in (theirs, ours))
+    quiet, borrowed = (SimpleNamespace(fd=each.fileno(), guard=None) for each in (neighbour, ours))
     with select.epoll() as poller:
-        neighbours = NextWorkerSocketWatcher([quiet, borrowed], turn, poller)
-        theirs.send(b"one")
+        neighbours = NextWorkerSocketWatcher([quiet, borrowed], loop_stub, poller)
+        neighbour.send(b"one")
         assert poller.poll(0) == []
         neighbours.start_or_stop_watching(is_serving=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
-        assert turn.next_worker_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
+        assert loop_stub.next_worker_sockets == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
         assert (borrowed.guard, borrowed.anycast_router) == ("guard", "siblings")
 
         counters |= {TURNS: 10, RECEIVED_DATAGRAMS: 1_000}
         neighbours.start_or_stop_watching(is_serving=True)
         assert poller.poll(0) == []
-        assert turn.next_worker_sockets == {}
+        assert loop_stub.next_worker_sockets == {}
 
         neighbours.start_or_stop_watching(is_serving=True)  # nothing came since
-        assert turn.next_worker_sockets
+        assert loop_stub.next_worker_sockets
         # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
-        for turns, alone, is_helping in steps:
-            came = dict.fromkeys(STATELESS_METHOD_COUNTERS, alone) | {
-                TURNS: turns,
+        for iterations, stateless, is_helping in steps:
+            counts = dict.fromkeys(STATELESS_METHOD_COUNTERS, stateless) | {
+                TURNS: iterations,
                 RECEIVED_DATAGRAMS: 50,
             }
-            for each, more in came.items():
+            for each, more in counts.items():
                 counters[each] = counters.get(each) + more
             neighbours.start_or_stop_watching(is_serving=True)
-            assert bool(turn.next_worker_sockets) == is_helping
+            assert bool(loop_stub.next_worker_sockets) == is_helping
         neighbours.start_or_stop_watching(is_serving=True)
-        turn.readable_next_worker_sockets = [borrowed]
+        loop_stub.readable_next_worker_sockets = [borrowed]
         (
             neighbours.start_or_stop_watching(is_serving=False),
             neighbours.start_or_stop_watching(is_serving=False),
         )
-        assert (turn.next_worker_sockets, turn.readable_next_worker_sockets) == ({}, [])
+        assert (loop_stub.next_worker_sockets, loop_stub.readable_next_worker_sockets) == ({}, [])
         assert poller.poll(0) == []
 
 
@@ -530,22 +530,22 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
 
 def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     """No process has the highest possible PID."""
-    acts = {(b"vip", 7), (b"vip", 8)}
-    heir = StoredRequestRecovery.__new__(StoredRequestRecovery)
-    heir.process_context = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
-    heir.sharing_tag, heir.request_store = b"vip", SimpleNamespace(pid=os.getppid())
-    found = []
-    for heir.cluster_state in (
+    active_tags = {(b"vip", 7), (b"vip", 8)}
+    recovery = StoredRequestRecovery.__new__(StoredRequestRecovery)
+    recovery.process_context = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
+    recovery.sharing_tag, recovery.request_store = b"vip", SimpleNamespace(pid=os.getppid())
+    results = []
+    for recovery.cluster_state in (
         None,
-        SimpleNamespace(is_responsible_for=lambda tag, node: (tag, node) in acts),
+        SimpleNamespace(is_responsible_for=lambda tag, node: (tag, node) in active_tags),
     ):
         rows = [(7, os.getpid()), (7, 2**31 - 1), (8, os.getpid()), (9, 2**31 - 1)]
-        found.append(
-            [heir._is_orphaned(SimpleNamespace(owner_node=o, owner_pid=p)) for o, p in rows]
+        results.append(
+            [recovery._is_orphaned(SimpleNamespace(owner_node=o, owner_pid=p)) for o, p in rows]
         )
-    assert found == [[False, True, False, False], [False, True, True, False]]
-    acts.clear()  # a node that has restarted as the standby
-    assert not heir._is_orphaned(SimpleNamespace(owner_node=7, owner_pid=2**31 - 1))
+    assert results == [[False, True, False, False], [False, True, True, False]]
+    active_tags.clear()  # a node that has restarted as the standby
+    assert not recovery._is_orphaned(SimpleNamespace(owner_node=7, owner_pid=2**31 - 1))
 
 
 def test_replacement_worker_answers_stored_requests(child, tmp_path):
@@ -569,24 +569,27 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         for number, (data, process, left) in enumerate([*rows, (ours[2], dead, -1)]):
             row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
             assert request_store._write(b"%016d" % number, row.to_binding())
-        heir = StoredRequestRecovery(child, core, request_store)
+        recovery = StoredRequestRecovery(child, core, request_store)
         # the other traffic was stale
         core.worker.load_shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
         core.worker.load_shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
-        heir.resume_orphaned_requests()
+        recovery.resume_orphaned_requests()
         harness.worker.loop.send_outbox()
-        (answer,) = (parse(harness.phone.recv(4_096)),)
-        assert (answer.status, answer.call_id) == (200, parse(ours[0]).call_id)
+        (response,) = (parse(harness.phone.recv(4_096)),)
+        assert (response.status, response.call_id) == (200, parse(ours[0]).call_id)
         with pytest.raises(BlockingIOError):
             harness.phone.recv(4_096)
-        heir.last_expiry_sweep_at = core.worker.now
+        recovery.last_expiry_sweep_at = core.worker.now
         counts = []
         for _ in range(2):
-            heir.tick()
+            recovery.tick()
             counts.append(request_store.table.count)
             core.worker.set_time(core.worker.now + EXPIRY_SWEEP_INTERVAL_S, core.worker.wall_ms)
         assert counts == [4, 3]
-        assert (heir.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S, heir._expiry_cutoffs()[0]) == (
+        assert (
+            recovery.last_expiry_sweep_at + EXPIRY_SWEEP_INTERVAL_S,
+            recovery._expiry_cutoffs()[0],
+        ) == (
             core.worker.now,
             7,
         )
@@ -605,7 +608,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
             assert worker.stored_requests._write(b"%016d" % number, row.to_binding())
         worker.wait_for_initial_data = lambda: slept.append(worker.transaction_layer.outbox.copy())
 
-        def poll(seconds: float, most: int) -> list[tuple[int, int]]:
+        def poll(seconds: float, limit: int) -> list[tuple[int, int]]:
             slept.append(seconds)
             return [(child.supervisor_liveness_fd, select.EPOLLIN)]
 
@@ -613,8 +616,8 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
         worker.loop.poller.epoll = worker.poller
         worker.max_sleep_s = lambda: 0.005
         assert (worker.serve(), slept) == (0, [[], 0.005])
-        answers = [parse(harness.phone.recv(4_096)).status for _ in range(2)]
-        assert (answers, worker.stored_requests.table.count) == ([200, 200], 2)
+        statuses = [parse(harness.phone.recv(4_096)).status for _ in range(2)]
+        assert (statuses, worker.stored_requests.table.count) == ([200, 200], 2)
 
 
 def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path):
@@ -635,14 +638,14 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
         ann = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
         harness.send(ann.register())
         names = (f"call-{n}" for n in range(99))
-        ours = (
+        own = (
             n
             for n in names
             if worker_index_for_call(child, hash_call_id(n.encode())) == child.index
         )
         invites = []
         for number in range(2):
-            ann.received += harness.send(ann.request("INVITE", ann.aor, call_id=next(ours)))
+            ann.received += harness.send(ann.request("INVITE", ann.aor, call_id=next(own)))
             harness.send(ann.reply(180, "INVITE"))
             row = StoredRequest(
                 int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data
@@ -670,13 +673,13 @@ def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypat
             "_on_sharing_tag_change",
             lambda _: resumed.append(page.sharing_tag_epoch(b"vip")),
         )
-        heir = StoredRequestRecovery(
+        recovery = StoredRequestRecovery(
             child, harness.worker.loop.core, harness.worker.stored_requests
         )
-        heir.tick()
+        recovery.tick()
         page.set_sharing_tag_state(b"vip", 5, True)
-        heir.tick()
-        heir.tick()
+        recovery.tick()
+        recovery.tick()
     assert resumed == [5]
 
 
@@ -720,9 +723,9 @@ def test_register_gets_503_when_database_write_times_out(child, tmp_path):
         assert harness.send() == []
         harness.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
-        (answer,) = wait_for(lambda: harness.send(b"\r\n\r\n"))
-    assert answer.status == 503
-    assert answer.named(b"Retry-After")[0] == b"1", "the phone should not retry at once"
+        (response,) = wait_for(lambda: harness.send(b"\r\n\r\n"))
+    assert response.status == 503
+    assert response.named(b"Retry-After")[0] == b"1", "the phone should not retry at once"
 
 
 def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
@@ -837,7 +840,7 @@ def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
 
 
 def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tmp_path):
-    sections, asked = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
+    sections, queries = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
     auth = {"enabled": True, "nonce_lifetime": 77}
     with worker_with_settings(child, tmp_path / "own", auth=auth, **sections) as harness:
         worker, child.index = harness.worker.worker, 1
@@ -845,13 +848,13 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
             DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
         )
         setup_database_access(
-            child, worker, lambda kind, fields, pending: asked.append((kind, fields))
+            child, worker, lambda kind, fields, pending: queries.append((kind, fields))
         )
         assert worker.identity.domains.is_local_host(b"new.example"), "known from the start"
         assert worker.features[Authentication].nonce_issuer.lifetime_ms == 77_000
         for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, ALLOWED_URIS_QUERY_KIND):
             worker.features[UserLookup].send_query(kind, [kind], Pending())
-        assert asked == [
+        assert queries == [
             (QueryKind.SUBSCRIBER, [SUBSCRIBER_QUERY_KIND]),
             (QueryKind.ALIASES, [ALIAS_QUERY_KIND]),
             (QueryKind.URIS, [ALLOWED_URIS_QUERY_KIND]),
@@ -885,8 +888,8 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
         worker.internal_message_handlers[InternalMessage.RELOAD_CACHED_TABLE](
             bytes((ADDRESS_TABLE_LIST_ID,))
         )
-        ((*_, asked),) = queries.pop_batch(99)
-        assert decode_storage_query(asked).kind == QueryKind.ADDRESSES
+        ((*_, query),) = queries.pop_batch(99)
+        assert decode_storage_query(query).kind == QueryKind.ADDRESSES
         assert (
             worker.internal_message_handlers[InternalMessage.CREDENTIALS_RESULT]
             == worker.features[UserLookup].on_worker_notification
@@ -905,8 +908,8 @@ def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
     with worker_with_settings(
         child, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        page, place = child.tables.access_tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
-        page.publish_rows(place, [])
+        page, index = child.tables.access_tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
+        page.publish_rows(index, [])
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
             child.tables.access_tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
             harness.worker.database_lists.apply_updates_from_shared_memory()
@@ -924,9 +927,9 @@ def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
     with worker_with_settings(
         child, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        answer = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
+        result = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
         harness.worker.database_lists.on_digest_algorithm_query_result(
-            SimpleNamespace(result=answer)
+            SimpleNamespace(result=result)
         )
         nonces = harness.worker.worker.features[Authentication].nonce_issuer
         child.prepare_reload(child)()
@@ -964,40 +967,40 @@ def test_later_of_two_list_loads_wins(child, tmp_path):
 
 def test_tagged_periodic_task_runs_on_active_node_only(child):
     page = SharedClusterState.create(None, 7, ["vip"])
-    found = []
+    results = []
     for child.tables.cluster in (None, page):
-        found.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
+        results.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
     page.set_sharing_tag_state(b"vip", 1, active=True)
-    found.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
-    assert found == [True, False, True]
+    results.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
+    assert results == [True, False, True]
 
 
 def test_periodic_task_run_blocks_next_while_its_process_lives(child):
-    found = []
+    results = []
     for child.process_row in (5, 3, 0):  # the first row has no process
         works = create_task_scheduler(child, None)  # type: ignore[arg-type]
-        found.append(
+        results.append(
             works._shared_job_run_table.try_begin_run(
-                b"work", 1, 1_000 + len(found), works._process_liveness_check
+                b"work", 1, 1_000 + len(results), works._process_liveness_check
             )
         )
-    assert found == [True, True, False]
+    assert results == [True, True, False]
 
 
 def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path):
-    named = {"gateways": {"out": {"members": {"a": {"uri": "sip:192.0.2.1"}}}}}
+    gateway_settings = {"gateways": {"out": {"members": {"a": {"uri": "sip:192.0.2.1"}}}}}
     gateways = {"gateways": {"out": {"table": "dispatcher"}}}
-    engines = {"media": {"table": "rtpengine"}, "dialog": {"enabled": True}}
-    found = []
-    for n, sections in enumerate((named, gateways, engines)):
+    media_settings = {"media": {"table": "rtpengine"}, "dialog": {"enabled": True}}
+    results = []
+    for n, sections in enumerate((gateway_settings, gateways, media_settings)):
         storage = {"urls": ["sqlite:///x.db"]}
         with worker_with_settings(
             child, tmp_path / f"own{n}", storage=storage, **sections
         ) as harness:
-            found.append(harness.worker.gateways.is_initial_load_done)
+            results.append(harness.worker.gateways.is_initial_load_done)
             child.tables.gateways.count_db_load_attempt()
-            found.append(harness.worker.gateways.is_initial_load_done)
-    assert found == [True, True, False, True, False, True]
+            results.append(harness.worker.gateways.is_initial_load_done)
+    assert results == [True, True, False, True, False, True]
 
 
 # -- Periodic checks -------------------------------------------------------------------------------
@@ -1009,7 +1012,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
     with worker_with_settings(child, tmp_path / "own", **sections) as harness:
         worker = harness.worker.worker
         read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
-        book = RouteTable.create_table_file(
+        route_table = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
         child.tables.gateways.publish_snapshot_generation(1)
@@ -1035,7 +1038,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
         assert worker.features[MediaAnchor].relays_with_playback_error, (
             "kept, so that the error is not logged every second"
         )
-        book.arena.close()
+        route_table.arena.close()
 
 
 def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tmp_path):
@@ -1066,9 +1069,9 @@ def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
         }
         table, off = child.tables.gateways, []
         # disabled by another node
-        known = GatewayStateStore(child.tables.destinations, 9, worker.version_clock)
+        states = GatewayStateStore(child.tables.destinations, 9, worker.version_clock)
         for entry in build_media_relay_sets(child.config.media, {})[0]:
-            set_relay_enabled(0, entry, False, known, worker.wall_ms)
+            set_relay_enabled(0, entry, False, states, worker.wall_ms)
             harness.worker.engines.tick()
             off.append(table.is_disabled(table.find_row(entry.name.encode())))
     assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
@@ -1078,10 +1081,10 @@ def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
 def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as engine:
-        engine.bind((host.strip("[]"), 0))
-        engine.settimeout(5)
-        name, heard = f"{host}:{engine.getsockname()[1]}", []
+    with socket.socket(family, socket.SOCK_DGRAM) as relay:
+        relay.bind((host.strip("[]"), 0))
+        relay.settimeout(5)
+        name, received = f"{host}:{relay.getsockname()[1]}", []
         sections = {"dialog": {"enabled": True}, "media": {"rtpengine": [name]}}
         with worker_with_settings(child, tmp_path / "own", **sections) as harness:
             worker = harness.worker.worker
@@ -1089,12 +1092,14 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
                 worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD, 1
             )
             harness.worker.loop.run_timers(worker.now + 1.0)
-            ping, source = engine.recvfrom(999)
+            ping, source = relay.recvfrom(999)
             assert b"ping" in ping
-            harness.worker.resolver.process_ready_socket = lambda *how: heard.append(how)
+            harness.worker.resolver.process_ready_socket = lambda *arguments: received.append(
+                arguments
+            )
             harness.worker.on_socket_event(99_999, select.EPOLLIN)
-            assert heard == [(99_999, True, False)], "resolver sockets are still handled"
-            engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
+            assert received == [(99_999, True, False)], "resolver sockets are still handled"
+            relay.sendto(ping.split()[0] + b" d6:result4:ponge", source)
             assert harness.worker.poller.poll(20)
             assert harness.worker.loop.wait_for_events() is None
             harness.worker.loop.run_iteration()
@@ -1106,16 +1111,16 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
 
 
 def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair):
-    ours, theirs = pair
+    own, peer = pair
     with worker_with_settings(child, tmp_path / "own") as harness:
-        worker, found = harness.worker, []
-        theirs.send(b"an answer")
+        worker, results = harness.worker, []
+        peer.send(b"an answer")
         for readable, writable in ((False, True), (True, False), (True, True), (False, False)):
-            worker.watch_socket(ours.fileno(), readable, writable)
-            events = dict(worker.poller.poll(0)).get(ours.fileno(), 0)
-            found.append((events, ours.fileno() in worker.watched_fds))
+            worker.watch_socket(own.fileno(), readable, writable)
+            events = dict(worker.poller.poll(0)).get(own.fileno(), 0)
+            results.append((events, own.fileno() in worker.watched_fds))
     reads, writes = select.EPOLLIN, select.EPOLLOUT
-    assert found == [(writes, True), (reads, True), (reads | writes, True), (0, False)]
+    assert results == [(writes, True), (reads, True), (reads | writes, True), (0, False)]
 
 
 @pytest.mark.parametrize(

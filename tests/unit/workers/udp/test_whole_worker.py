@@ -69,12 +69,12 @@ work.every = 60, ""
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    base = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     flood = {"enabled": True, "sampling_time_unit": 60, "reqs_density_per_unit": 9}
     dialog = {"enabled": True, "capacity": 100}
     limits = {"transactions": 3_000}
     sections = {"flood": flood, "dialog": dialog, "nat": {"ping": 0}, "limits": limits}
-    return Config.model_validate(kept | sections | {"routing": {"emergency": ["112"]}})
+    return Config.model_validate(base | sections | {"routing": {"emergency": ["112"]}})
 
 
 @pytest.fixture
@@ -97,10 +97,10 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert harness.worker.loop.last_received_at == harness.worker.worker.now
 
 
-@pytest.mark.parametrize("is_told", [True, False])
-def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told):
+@pytest.mark.parametrize("is_commanded", [True, False])
+def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_commanded):
     """On LEAVE it first processes its inbox. It also handles DNS events and helps neighbours."""
-    worker, child, heard, serves, beats = harness.worker, harness.child, [], [], []
+    worker, child, received, serves, beats = harness.worker, harness.child, [], [], []
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
     requests = [build_register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
 
@@ -113,11 +113,11 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told)
         child._report_ready = lambda: beats.append(None)
         harness.worker_table.set_command(0, WorkerCommand.EXIT)
         os.eventfd_write(child.stop_fd, 1)
-        yield [(child.stop_fd if is_told else child.supervisor_liveness_fd, select.EPOLLIN)]
+        yield [(child.stop_fd if is_commanded else child.supervisor_liveness_fd, select.EPOLLIN)]
 
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
-    worker.resolver.process_ready_socket = lambda *how: heard.append(how)
+    worker.resolver.process_ready_socket = lambda *arguments: received.append(arguments)
     worker.next_worker_socket_watcher.start_or_stop_watching = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
@@ -126,12 +126,12 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_told)
     assert worker.serve() == 0
     bells = dict.fromkeys((child.stop_fd, child.supervisor_liveness_fd), select.EPOLLIN)
     assert watched == bells | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
-    assert heard == [(server, True, False), (server, False, True)]
-    assert (serves[0], serves[-1]) == (True, not is_told)
-    assert beats or not is_told, "each look at its orders is a sign of life"
-    found = child.tables.location.count, harness.count(ids.DNS_QUERIES)
-    assert found == ((200, 2) if is_told else (0, 0))
-    assert worker.lifecycle.supervisor_fd_poller.poll(0) == [] or not is_told, (
+    assert received == [(server, True, False), (server, False, True)]
+    assert (serves[0], serves[-1]) == (True, not is_commanded)
+    assert beats or not is_commanded, "each look at its orders is a sign of life"
+    results = child.tables.location.count, harness.count(ids.DNS_QUERIES)
+    assert results == ((200, 2) if is_commanded else (0, 0))
+    assert worker.lifecycle.supervisor_fd_poller.poll(0) == [] or not is_commanded, (
         "else it would never sleep again"
     )
 
@@ -143,11 +143,11 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch)
     child._report_ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
     harness.worker_table.set_command(0, WorkerCommand.EXIT)
 
-    def act() -> None:
+    def action() -> None:
         gc.unfreeze(), gc.enable()
         assert (run(child), steps) == (0, [child, (False, True)])
 
-    with forked_process(act) as pid:
+    with forked_process(action) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
 
 
@@ -160,27 +160,27 @@ def test_worker_told_to_leave_before_serving_handles_nothing(harness):
 
 def test_leaving_worker_drains_inbox_messages_without_timestamp(harness):
     """Such messages, like REGISTERs handed over for state, never mark a batch as full."""
-    harness.worker.worker.internal_message_handlers[99] = (heard := []).append
+    harness.worker.worker.internal_message_handlers[99] = (received := []).append
     for _ in range(BATCH + 1):
         send_internal_message(harness.child, 0, 99, b"")
-    assert (harness.worker.finish_and_exit(), len(heard)) == (0, BATCH + 1)
+    assert (harness.worker.finish_and_exit(), len(received)) == (0, BATCH + 1)
 
 
 @pytest.mark.parametrize("by_inbox", [False, True])
 def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by_inbox):
     """Under overload the queue never empties, but admitted calls need those responses."""
-    worker, came, heard = harness.worker, [], []
+    worker, batches, received = harness.worker, [], []
 
     def another_comes(*_: object) -> bool:
-        came.append(None)
-        if not heard and len(came) < 20 * BATCH:
+        batches.append(None)
+        if not received and len(batches) < 20 * BATCH:
             send_internal_message(harness.child, 0, 99, b"") if by_inbox else harness.phone.send(
                 b"SIP/2.0"
             )
         return True
 
     def hear(fd: int, events: int) -> None:
-        heard.append((fd, len(came) < 20 * BATCH))
+        received.append((fd, len(batches) < 20 * BATCH))
         os.eventfd_write(harness.child.supervisor_liveness_fd, os.eventfd_read(fd))
 
     worker.on_socket_event = hear
@@ -192,7 +192,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by
     harness.command(WorkerCommand.SERVE)
     for _ in range(BATCH):
         another_comes()
-    assert (worker.serve(), heard) == (0, [(server, True)])
+    assert (worker.serve(), received) == (0, [(server, True)])
     os.close(server)
 
 
@@ -207,15 +207,15 @@ def test_exception_in_dns_callback_does_not_end_worker(harness):
 def test_closed_nameserver_port_fails_lookup_at_once(child):
     """The kernel keeps reporting the socket error until it is read."""
     settings = ResolverSettings.model_validate({"nameservers": [f"127.0.0.1:{free_port()}"]})
-    child.config, found = child.config.model_copy(update={"resolver": settings}), []
+    child.config, results = child.config.model_copy(update={"resolver": settings}), []
     with ExitStack() as open:
         worker = Harness(child, open).worker
         open.callback(worker.resolver.close)
-        worker.resolver.resolve(b"gw.example.com", 5060, b"", found.append)
+        worker.resolver.resolve(b"gw.example.com", 5060, b"", results.append)
         for _ in range(2):  # tries
-            for fd, events in [] if found else worker.poller.poll(20):
+            for fd, events in [] if results else worker.poller.poll(20):
                 worker.on_socket_event(fd, events)
-        assert [each.failure_reason for each in found] == ["DNS timeout"]
+        assert [each.failure_reason for each in results] == ["DNS timeout"]
         assert worker.poller.poll(0) == []
 
 
@@ -243,13 +243,13 @@ def test_worker_has_handler_for_every_internal_message(harness):
 def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     harness.command(WorkerCommand.SERVE)
     harness.send()
-    worker, ours = harness.worker.worker, b"127.0.0.1:%d" % harness.phone.getpeername()[1]
+    worker, worker_address = harness.worker.worker, b"127.0.0.1:%d" % harness.phone.getpeername()[1]
     phone = b"127.0.0.1:%d" % harness.phone.getsockname()[1]
     head = BYE.partition(b"\r\n")[2].replace(b"BYE", b"INVITE")[:-2]
     head += b"Contact: <sip:%b>\r\n\r\n" % phone
     new = b"INVITE sip:a@example.com SIP/2.0\r\n" + head.replace(b";tag=a", b"")
-    call = worker.dialog_tracker.create(parse(new), ours)
-    call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), ours, phone)
+    call = worker.dialog_tracker.create(parse(new), worker_address)
+    call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), worker_address, phone)
     assert call.edit_record(partial(mark_for_termination, now=0))
     worker.internal_message_handlers[InternalMessage.DIALOG_DUE](call.key)
     assert "BYE" in {each.method for each in harness.send()}
@@ -270,8 +270,8 @@ def test_replacement_worker_drops_datagrams_queued_during_stall(
         harness.worker_table.set_command(0, WorkerCommand.SERVE)
         assert harness.send() == [], "its first turn comes before its first look at the orders"
         harness.worker.loop.run_iteration()
-        found = child.tables.location.count, harness.count(ids.STALE_DATAGRAMS)
-        assert found == (1 - dropped, dropped)
+        results = child.tables.location.count, harness.count(ids.STALE_DATAGRAMS)
+        assert results == (1 - dropped, dropped)
 
 
 def test_each_counter_is_incremented_once_per_request(harness):
@@ -332,25 +332,27 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     harness.command(WorkerCommand.SERVE)
     assert tables.inbox(1).request_wakeup()
     assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
-    theirs = next(n for n in range(99) if tables.shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
-    assert harness.send(BYE.replace(b"of-before", b"%d" % theirs)) == []
+    other_call = next(
+        n for n in range(99) if tables.shards.owning_worker(hash_call_id(b"%d" % n)) == 1
+    )
+    assert harness.send(BYE.replace(b"of-before", b"%d" % other_call)) == []
     assert [each.status for each in harness.send()] == [200]
-    assert [os.eventfd_read(bell) for bell in bells] == [1, 1]
+    assert [os.eventfd_read(eventfd) for eventfd in bells] == [1, 1]
     assert len(tables.inbox(1).pop_batch(9)) == 1
-    worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % theirs)
-    assert not worker.features[PolicyServices].owns_call_id(b"%d" % theirs)
+    worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % other_call)
+    assert not worker.features[PolicyServices].owns_call_id(b"%d" % other_call)
     assert worker.hand_over_to_call_id_owner(0, SOMEWHERE.sockaddr, request), (
         "what needs state after all"
     )
     assert len(tables.inbox(1).pop_batch(9)) == 1
-    for bell in bells:
-        os.close(bell)
+    for eventfd in bells:
+        os.close(eventfd)
 
 
 def test_reload_applies_new_settings_and_policy(harness, tmp_path):
     def granted() -> int:
-        (answer,) = harness.send()
-        return int(answer.named(b"Contact")[0].rpartition(b"expires=")[2])
+        (response,) = harness.send()
+        return int(response.named(b"Contact")[0].rpartition(b"expires=")[2])
 
     harness.command(WorkerCommand.SERVE)
     assert granted() > 600
@@ -374,13 +376,13 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp
     before = harness.worker.policy_script.namespace
     harness.child.prepare_reload(harness.child)()
     script = harness.worker.policy_script
-    held = (
+    handlers = (
         worker.on_reply,
         worker.features[PolicyServices].find_password,
         harness.worker.periodic_tasks._jobs,
     )
-    assert held == (script.on_reply, script.find_password, script.periodic_tasks)
-    assert None not in held
+    assert handlers == (script.on_reply, script.find_password, script.periodic_tasks)
+    assert None not in handlers
     assert (
         worker.features[TopologyHiding].used_by_policy,
         worker.features[CallTracker].stores_sdp,
@@ -409,11 +411,11 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     assert harness.send()
     harness.worker_table.set_stopping()
     assert harness.command(WorkerCommand.REJECT_NEW_REQUESTS)
-    (answer,) = harness.send()
-    assert answer.status == 503
-    assert 5 <= int(answer.named(b"Retry-After")[0]) <= 15
-    (answer,) = harness.send(BYE)
-    assert answer.status == 404, "what the policy says, for there may be such a call"
+    (response,) = harness.send()
+    assert response.status == 503
+    assert 5 <= int(response.named(b"Retry-After")[0]) <= 15
+    (response,) = harness.send(BYE)
+    assert response.status == 404, "what the policy says, for there may be such a call"
     assert harness.count(ids.REFUSED_STOPPING) == 1
     assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
     worker, phases = harness.worker.worker, []
@@ -430,23 +432,23 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
 
 def test_closing_worker_rejects_requests_on_both_listeners(child):
     with ExitStack() as open:
-        harness, found = Harness(child, open, listeners=2), []
+        harness, results = Harness(child, open, listeners=2), []
         harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, 0b11)
         for listener in child.listeners:
             harness.phone.connect(("127.0.0.1", listener.port))
-            found += [message.status for message in harness.send()]
-    assert found == [503, 503]
+            results += [message.status for message in harness.send()]
+    assert results == [503, 503]
 
 
-@pytest.mark.parametrize(("left", "answers"), [(0, []), (1, [503])])
-def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers):
+@pytest.mark.parametrize(("retained_listeners", "statuses"), [(0, []), (1, [503])])
+def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_listeners, statuses):
     harness.command(WorkerCommand.SERVE)
-    assert harness.command(WorkerCommand.DRAIN, left)
-    assert [each.status for each in harness.send()] == answers
+    assert harness.command(WorkerCommand.DRAIN, retained_listeners)
+    assert [each.status for each in harness.send()] == statuses
     assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
     layer, request = harness.worker.transaction_layer, BYE.replace(b"of-before", b"of-now")
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
-    loop, now, kept = (
+    loop, now, draining_calls = (
         harness.worker.loop,
         harness.worker.worker.now,
         harness.child.tables.draining_calls[0],
@@ -454,7 +456,9 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers)
     assert harness.worker.poller.poll(0) == [], "nor is it woken for that"
     layer.send_request(b"z9hG4bKbye", "BYE", request, phone, 0, TransactionUser(), now)
     loop.run_iteration()
-    assert kept.contains_call(datagram_call_id_hash(request)), "its answer comes back here"
+    assert draining_calls.contains_call(datagram_call_id_hash(request)), (
+        "its answer comes back here"
+    )
     harness.worker.lifecycle.poll_command()
     assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
@@ -467,7 +471,9 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers)
         0,
     ), "repeated"
     loop.run_timers(now + 40.0)
-    assert not kept.contains_call(datagram_call_id_hash(request)), "nobody waits for it any more"
+    assert not draining_calls.contains_call(datagram_call_id_hash(request)), (
+        "nobody waits for it any more"
+    )
     layer.create_server_transaction(invite(), phone, 0, TransactionUser()).send_response(
         486, response(486).data, now
     )
@@ -482,8 +488,8 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers)
     }
     shards.distribute_shards([1])
     keeping = loop.draining_call_id_publisher
-    assert harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, left)
-    owned = [loop.dispatcher.owns_call_id(calls[place]) for place in (0, 1)]
+    assert harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, retained_listeners)
+    owned = [loop.dispatcher.owns_call_id(calls[index]) for index in (0, 1)]
     assert (owned, loop.draining_call_id_publisher) == ([True, False], keeping)
 
 
@@ -491,13 +497,13 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, left, answers)
 def test_draining_worker_keeps_only_the_removed_listener(child, left):
     """Requests passed back from the other listener are served normally."""
     with ExitStack() as open:
-        harness, found = Harness(child, open, listeners=2), []
+        harness, results = Harness(child, open, listeners=2), []
         for order in (WorkerCommand.SERVE, WorkerCommand.DRAIN):
             harness.command(order, 1 << left)
             for listener in (left, 1 - left):
                 harness.phone.connect(("127.0.0.1", child.listeners[listener].port))
-                found.append([each.status for each in harness.send()])
-        assert found == [[200], [200], [503], []]
+                results.append([each.status for each in harness.send()])
+        assert results == [[200], [200], [503], []]
         phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
         request = build_register("back", phone.port, domain="example.com")
         harness.worker.loop.inbox.push(1 - left, phone.sockaddr, 0, request)
@@ -505,39 +511,44 @@ def test_draining_worker_keeps_only_the_removed_listener(child, left):
 
 
 def test_worker_answers_datagram_on_neighbours_socket(harness):
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs:
-        theirs.bind(("127.0.0.1", 0))
-        harness.child.next_worker_sockets, own = [[theirs.fileno()]], harness.phone.getsockname()[1]
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as neighbour:
+        neighbour.bind(("127.0.0.1", 0))
+        harness.child.next_worker_sockets, own = (
+            [[neighbour.fileno()]],
+            harness.phone.getsockname()[1],
+        )
         worker = harness.worker = UdpWorker(harness.child)
         harness.command(WorkerCommand.SERVE)
         worker.next_worker_socket_watcher.start_or_stop_watching(is_serving=True)
-        harness.phone.sendto(build_register("u", own, domain="example.com"), theirs.getsockname())
+        harness.phone.sendto(
+            build_register("u", own, domain="example.com"), neighbour.getsockname()
+        )
         worker.loop.wait_for_events(), worker.loop.run_iteration()
     assert parse(harness.phone.recv(4_096)).status == 200
 
 
 def test_draining_call_is_passed_to_predecessor(child):
     tables, child.listener_ids_by_draining_worker = child.tables, {1: (4,)}
-    bell = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
+    eventfd = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
     tables.worker_table.init_slot(0, 2, WorkerCommand.INITIALIZE)
     tables.worker_table.init_slot(1, 1, WorkerCommand.DRAIN)
     tables.shards.distribute_shards([0])
     tables.draining_calls[1].add(datagram_call_id_hash(BYE))
     assert tables.inbox(1).request_wakeup()
     with ExitStack() as open:
-        open.callback(os.close, bell)
+        open.callback(os.close, eventfd)
         harness = Harness(child, open)
         harness.command(WorkerCommand.SERVE)
         assert harness.send(BYE) == []
         assert [(each[0], each[3]) for each in tables.inbox(1).pop_batch(9)] == [(4, BYE)]
-        assert os.eventfd_read(bell) == 1
+        assert os.eventfd_read(eventfd) == 1
 
 
 @pytest.mark.parametrize(
-    ("by", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)]
+    ("transport", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)]
 )
-def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, limit):
-    listen = ListenSettings.model_validate({by: [f"127.0.0.1:{free_port()}"]})
+def test_udp_size_limit_applies_only_with_tcp_listener(child, transport, udp_bytes, limit):
+    listen = ListenSettings.model_validate({transport: [f"127.0.0.1:{free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
     child.config = child.config.model_copy(update=update)
     child.stream_tables = StreamTables.open(child.config)
@@ -549,7 +560,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, lim
         )
         assert (None if large is None else large.max_udp_bytes) == limit
         assert worker.worker.flow_tables is child.stream_tables.flow_tables
-        assert worker.resolver._transports == (UDP, TCP if by == "tcp" else WS)
+        assert worker.resolver._transports == (UDP, TCP if transport == "tcp" else WS)
         assert InternalMessage.REQUEST_UNSENT in worker.worker.internal_message_handlers
         flows.reset()
         # messages that are not sent over UDP go to the streams process
@@ -575,8 +586,8 @@ def test_kernel_drops_after_handover_are_not_counted_here(harness):
             harness.phone.send(bytes(2_000))
         return harness.worker.loop.sockets[0].kernel_drop_count()
 
-    with socket.socket(fileno=os.dup(harness.child.sockets[0][0])) as ours:
-        ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+    with socket.socket(fileno=os.dup(harness.child.sockets[0][0])) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
     harness.worker_table.set_socket_drop_baseline(
         0, 0
     )  # noted by a worker that died before any drops
@@ -617,12 +628,12 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
 
 def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch):
     shards, now = harness.child.tables.shards, time.monotonic()
-    theirs = next(n for n in range(99) if shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
+    other_call = next(n for n in range(99) if shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
     harness.command(WorkerCommand.SERVE)
     for later in (0.0, 0.001):
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
-        harness.phone.send(BYE.replace(b"of-before", b"%d" % theirs))
-        harness.send(BYE.replace(b"of-before", b"%d" % theirs))
+        harness.phone.send(BYE.replace(b"of-before", b"%d" % other_call))
+        harness.send(BYE.replace(b"of-before", b"%d" % other_call))
     assert (harness.count(ids.RECEIVED_DATAGRAMS), harness.count(ids.TURNS)) == (4, 2)
     assert harness.worker.loop.last_received_at == now + 0.001
 
@@ -650,11 +661,11 @@ def test_flooding_source_is_dropped_except_emergency_calls(harness):
     bans.count_wrong_password("127.0.0.1")  # must not be counted
     # at the very start of a sampling interval
     bans.on_rate_exceeded(parse_source_key("127.0.0.9"), 60_000)
-    heard = [len(harness.send()) for _ in range(30)]
-    assert heard[:9] == [1] * 9
-    assert heard[-1] == 0
+    received = [len(harness.send()) for _ in range(30)]
+    assert received[:9] == [1] * 9
+    assert received[-1] == 0
     assert (harness.count(ids.FLOOD_STOPPED), harness.count(ids.FLOOD_DISPLACED)) == (
-        heard.count(0),
+        received.count(0),
         0,
     )
     phone = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
