@@ -28,7 +28,7 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     config.pluginmanager.register(OutcomeLog(config.getoption("--outcomes")))
 """
-# Stands in for .ci/prepare: nothing is installed, compiled, linted or mounted.
+# Replaces .ci/prepare: nothing is installed, compiled, linted or mounted.
 PREPARE = """
 ROOT=$PWD VENV={venv}
 say() {{ echo "==> $*" >&2; }}

@@ -55,7 +55,7 @@ def test_twelve_reloads_under_load():
     assert report["edition"] == 9, "four of the twelve reloads are invalid"
 
 
-def test_an_upgrade_under_load():
+def test_upgrade_under_load():
     load = ("--rate", 300, "--phones", 60, "--calls-per-second", 10, "--pause", 1)
     report = run("reliability.upgrades", "--times", 1, *load, "--gap", 5, "--seed", 1)
     assert report["probes"] > 250
@@ -72,7 +72,7 @@ def test_registration_avalanche_of_2000_phones():
     assert report["challenged"] >= 2_000
 
 
-def test_a_short_soak():
+def test_short_soak_test():
     options = ("--minutes", 0.06, "--every", 0.8, "--slice", 1.5, "--rate", 200)
     report = run("reliability.soak", *options)
     assert report["spoilt"] >= 50

@@ -524,7 +524,7 @@ def test_relay_converts_between_srtp_and_rtp(two_network_setup, tmp_path):
             assert wait_until(lambda: not relay.active_call_ids(), 20, 0.1)
 
 
-def test_a_call_between_two_networks_is_recorded(two_network_setup, rtp_endpoints, tmp_path):
+def test_call_between_two_networks_is_recorded(two_network_setup, rtp_endpoints, tmp_path):
     server, _ = two_network_setup
     one, _, other = rtp_endpoints
     at = (server.host, server.port)

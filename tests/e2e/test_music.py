@@ -160,7 +160,7 @@ def test_music_on_hold_survives_worker_crash_at_each_step(
     for phone in (bob, carol):
         phone.register()
     caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
-    # or there is no time for music
+    # otherwise the transfer completes before the music starts
     carol.before_response_callback = lambda packet: media.expect("INVITE")
     crash = WorkerCrash(sipherd, parties[party_name], when, request)
     target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"

@@ -106,7 +106,7 @@ def test_reinvite(sipp):
 
 
 def test_calls_survive_lost_datagrams(sipp):
-    """A tenth of what either side sends is lost: retransmissions carry every call through."""
+    """Retransmissions complete every call although a tenth of the datagrams is lost."""
     caller, callee = call(
         sipp,
         "uac_lossy",

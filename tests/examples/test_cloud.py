@@ -131,7 +131,7 @@ def test_most_specific_source_identifies_the_gateway(provider, source, name):
 
 
 @pytest.mark.parametrize("host", ["198.51.100.99", "[::ffff:198.51.100.99]", "[2001:db8:5::9]"])
-def test_registered_contact_cannot_lead_into_sources(provider, host):
+def test_registered_contact_cannot_point_into_gateway_sources(provider, host):
     provider.register("sip:bob@example.com", f"sip:+49900123@{host}", source="203.0.113.9:5060")
     provider.register(
         "sip:eve@example.com", "sip:1@10.0.0.1", source="203.0.113.9:5060", path=f"<sip:{host};lr>"

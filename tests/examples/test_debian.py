@@ -13,7 +13,7 @@ CONF = Path(__file__).resolve().parents[2] / "conf"
 PROGRAMS = {
     "getent": "exit 2",
     "useradd": 'echo "useradd $*" >>"$LOG"',
-    "install": 'for folder; do :; done; mkdir -p "$folder"',  # -d ... FOLDER
+    "install": 'for folder; do :; done; mkdir -p "$folder"',  # -d ... DIRECTORY
     "python3": 'mkdir -p "$3/bin" && printf "#!/bin/sh\\n" >"$3/bin/pip" && chmod +x "$3/bin/pip"',
     "systemctl": 'echo "systemctl $*" >>"$LOG"',
 }

@@ -97,13 +97,13 @@ def test_path_of_released_version_stays_valid(kit):
     "change",
     [(PHONE, f"{CARRIER}:5060"), (":40001", ":40002"), ("10.0.0.7", CARRIER), (":5062", ":99999")],
 )
-def test_changed_path_reaches_nobody(kit, change):
+def test_tampered_path_reaches_no_phone(kit, change):
     sent = register(kit)
     route = str(sent.header("Path")).replace(*change)
     assert call_from_pbx(kit, sent, f"sip:bob@{EDGE}", route).line == "430 Flow Failed"
 
 
-def test_token_leads_only_to_its_phone_whatever_the_request_uri(kit):
+def test_path_token_routes_to_its_phone_regardless_of_request_uri(kit):
     invite = call_from_pbx(kit, register(kit), f"sip:+49900123@{CARRIER};maddr={CARRIER}")
     assert pbx_of(invite) == PHONE
 
@@ -111,7 +111,7 @@ def test_token_leads_only_to_its_phone_whatever_the_request_uri(kit):
 @pytest.mark.parametrize(
     ("hop", "is_reached"), [(CARRIER, False), (f"{PHONE};maddr={CARRIER}", False), (PHONE, True)]
 )
-def test_path_supplied_by_the_phone_cannot_lead_to_a_carrier(hop, is_reached):
+def test_path_supplied_by_the_phone_cannot_route_to_a_carrier(hop, is_reached):
     carriers = {"carriers": {"members": {"north": {"uri": f"sip:{CARRIER}"}}}}
     kit = PolicyKit(settings=SETTINGS, gateways=carriers)
     sent = register(kit, Path=f"<sip:{hop};lr>", Contact="<sip:+49900123@10.0.0.7>")

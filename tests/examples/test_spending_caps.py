@@ -185,7 +185,7 @@ def test_carrier_receives_the_number_that_was_checked(kit, spelling):
     ("number", "reason"),
     [(PREMIUM, "Destination blocked"), (INTERNATIONAL, "Too many international calls")],
 )
-def test_emergency_marking_lifts_no_cap(kit, number, reason, marking):
+def test_emergency_marking_does_not_bypass_caps(kit, number, reason, marking):
     for _ in range(2):
         connect(kit, INTERNATIONAL, "alice")
     sent = kit.request("INVITE", f"sip:{number}@example.com", headers=marking, password=PASSWORD)

@@ -30,7 +30,7 @@ from tests.fuzz.frames import BODIES, WALL, make_frame
 from tests.support.cluster.simulated_store import MemoryStore
 
 KNOWN_RECORD = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
-# BEAT, HELLO and WELCOME bring the link up, so that changes are accepted.
+# HEARTBEAT, HELLO and WELCOME bring the link up, so that changes are accepted.
 HANDSHAKE_FRAMES = [
     make_frame(kind, BODIES[kind])
     for kind in (FrameKind.HEARTBEAT, FrameKind.HELLO, FrameKind.WELCOME)

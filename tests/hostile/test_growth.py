@@ -20,7 +20,7 @@ from proxy.sip.sdp import parse_message_sdp
 
 SMALL_BYTES = 8_400  # already over the header line limit, like the large input
 SIZE_RATIO = 7  # size ratio of the large input
-MAX_TIME_RATIO = 3 * SIZE_RATIO  # allowed time ratio; quadratic growth would be TIMES * TIMES
+MAX_TIME_RATIO = 3 * SIZE_RATIO  # allowed time ratio; quadratic growth would be its square
 SOURCE = Address.parse(b"198.51.100.66", 40_000)
 
 

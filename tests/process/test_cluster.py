@@ -144,7 +144,7 @@ def test_disabled_states_survive_clusterer_crash(
     other.signal(signal.SIGHUP)
     wait_for(lambda: other.ctl("clusterer_list")["Clusters"][0]["Nodes"])
     one.stop()
-    one.start()  # a restarted server goes by its configuration
+    one.start()  # a restarted server uses its configuration
     assert wait_for(lambda: status(one)["synced"])
     assert all(capability["enabled"] == "yes" for capability in capabilities(one))
 

@@ -36,7 +36,7 @@ def run_sql(server: Server, statement: str) -> list[tuple[object, ...]]:
         return database.execute(statement).fetchall()
 
 
-def test_only_the_node_that_is_worse_off_gives_way(pair):
+def test_only_the_more_impaired_node_gives_up_the_virtual_ip(pair):
     more = f"insecure = true\nprovisioned = true\n{USERS}"
     first, second = start_both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
     for node in (first, second):  # one of them must keep the virtual IP

@@ -59,7 +59,7 @@ class Provider:
         return self.machine.run(f"sipherd ctl {arguments}")
 
     def billed(self) -> dict[str, str]:
-        """Return who pays for the ended calls that the carrier has answered, by number."""
+        """Return the billed account of each ended, answered carrier call, by number."""
         file = self.machine.directory / "calls.jsonl"
         cdrs = map(json.loads, file.read_text().splitlines() if file.exists() else [])
         return {cdr["number"]: cdr["billed_to"] for cdr in cdrs if SOUTH in cdr["destination"]}
@@ -100,7 +100,7 @@ def test_contact_at_the_carrier_is_not_called(provider: Provider) -> None:
 
 
 def test_refer_from_an_outside_party_does_not_reach_the_phone(provider: Provider) -> None:
-    """The tutorial takes no call from outsiders, so one learns a dialog and uses its route."""
+    """The tutorial rejects calls from outsiders, so the attacker reuses a known dialog's route."""
     call = provider.carrier.dial(BOB)
     call.agent = Agent(provider, "127.0.3.99", port=provider.machine.port)
     assert call.refer(TO_PREMIUM) == 403

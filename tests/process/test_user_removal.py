@@ -96,7 +96,7 @@ def test_remove_user_does_not_wait_for_row_replication(pair, tmp_path):
     wait_for(lambda: attempts(other, "new") == ACCEPTED)
 
 
-def test_old_password_ends_on_all_nodes(pair, shared_url):
+def test_old_password_is_rejected_on_all_nodes(pair, shared_url):
     one, other = start_cluster(pair, [shared_url] * 2)
     run_db_command(one, "add-user", "new")
     wait_for(lambda: not is_cached(other))
@@ -106,7 +106,7 @@ def test_old_password_ends_on_all_nodes(pair, shared_url):
 
 
 @pytest.mark.parametrize("arguments", [("alice", "example.com"), ()], ids=["one user", "all users"])
-def test_user_deleted_by_sql_ends_with_auth_drop(pair, shared_url, arguments):
+def test_user_deleted_by_sql_is_rejected_after_auth_drop(pair, shared_url, arguments):
     one, other = start_cluster(pair, [shared_url] * 2)
     assert remove_user(shared_url, "alice", "example.com")
     assert attempts(one) == attempts(other) == ACCEPTED, "the credentials are still cached"

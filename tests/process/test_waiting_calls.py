@@ -1,4 +1,4 @@
-"""An INVITE that awaits a lookup is still handled after its worker crashes (R20)."""
+"""An INVITE that awaits a lookup is still handled after its worker crashes."""
 
 from __future__ import annotations
 

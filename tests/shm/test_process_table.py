@@ -308,7 +308,7 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
             page.set_sharing_tag_state(tag, epoch, active=True)
 
 
-def test_horizon_and_incarnation_round_trip():
+def test_tombstone_cutoff_and_incarnation_round_trip():
     page = SharedClusterState.create(None, 3)
     page.set_expiry_cutoffs(2**64 - 1, 2**63, 5)
     assert page.expiry_cutoffs() == (3, 5, 2**64 - 1)

@@ -60,7 +60,7 @@ def groups(table: ProfileTable) -> list[tuple[bytes, int, int]]:
     return table.counts_by_prefix(b"", NOW)
 
 
-def test_join_leave_size():
+def test_join_and_leave_change_the_size():
     table = ProfileTable.create(None, 10, 10)
     for number in range(5):
         assert table.join(KEY, did(number), 7, 5, NOW)

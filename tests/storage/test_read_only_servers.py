@@ -79,7 +79,7 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
 
     first.switch_over(second)
     wait_for(lambda: "database is read-only" in node.log)
-    for number in range(8):  # every query thread gets a turn
+    for number in range(8):  # so that every query thread is used
         assert phone.try_register(f"user{number}") == 200
         assert write_note(phone, "after") == "written"
     assert len(second.registered_cseq_by_user("sip")) == 9

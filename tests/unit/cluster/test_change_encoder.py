@@ -119,7 +119,7 @@ def test_disabled_table_advances_the_position_but_sends_no_records():
     assert encoded_records(encoder) == states[1:]
 
 
-def test_refresh_is_brief_once_its_strings_were_sent():
+def test_refresh_is_a_delta_once_its_strings_were_sent():
     alice = b"alice@example.com"
     encoder = encoder_with([(LOCATION, alice, phone(5))])
     encoder.finish_collecting_changes()
@@ -135,7 +135,7 @@ def test_refresh_is_brief_once_its_strings_were_sent():
         assert [batch[4] for batch in encoder.batches.values()] == [is_delta]
 
 
-def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
+def test_delta_record_is_counted_with_the_batch_that_it_fills():
     users = [
         b"%d@example.com" % number for number in range(bounds.MAX_REPLICATION_BATCH_RECORDS + 1)
     ]
@@ -168,7 +168,7 @@ def refresh(
 
 
 def delta_flags(frames: list[Frame]) -> list[bool]:
-    """Return, for each record in the frames, whether it was in brief form."""
+    """Return, for each record in the frames, whether it was a delta."""
     return [
         body[0] == DELTA_RECORD_FORMAT_VERSION
         for frame in frames
@@ -180,7 +180,7 @@ def stored_record(pair: ManualCluster, node: int) -> bytes:
     return pair.stores[node].records[LOCATION, ALICE]
 
 
-def test_a_refresh_is_brief(pair):
+def test_refresh_is_sent_as_a_delta(pair):
     for _ in range(3):
         record = refresh(pair)
         assert stored_record(pair, 2) == record
@@ -269,7 +269,7 @@ def test_record_last_changed_by_a_peer_is_sent_in_full(pair):
     assert delta_flags(pair.sent(FrameKind.DATA)) == [False, False, False]
 
 
-def test_brief_record_in_a_snapshot_is_rejected(pair):
+def test_delta_record_in_a_snapshot_is_rejected(pair):
     refresh(pair)
     link, cluster = pair.clusters[2].link_by_peer[1], pair.clusters[2]
     codec = pair.stores[1].codecs[LOCATION]

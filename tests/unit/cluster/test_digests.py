@@ -45,7 +45,7 @@ def test_digests_depend_only_on_the_current_records(changes):
     assert walked.tombstone_record_count == sum(dead != 0 for _, _, _, dead in last.values())
 
 
-def test_known_stamps_are_not_reported_as_a_change():
+def test_known_fingerprints_are_not_reported_as_a_change():
     digests = AntiEntropyDigests()
     assert digests.update_record(1, b"a", 5, 0)
     assert not digests.update_record(1, b"a", 5, 0)
@@ -136,7 +136,7 @@ def test_clear_resets_all_digests():
     ) == (0, 0, 0, {0})
 
 
-# -- The Stamps hash table behaves like a dict ----------------------------------------------------
+# -- The fingerprint table behaves like a dict
 
 
 LAST = 2**64 - 1
@@ -150,7 +150,7 @@ NAMES = st.builds(
 
 @settings(max_examples=200)
 @given(st.lists(st.tuples(NAMES, st.sampled_from([0, 1, LAST])), max_size=120))
-def test_stamps_behave_like_a_dict(changes):
+def test_fingerprint_table_behaves_like_a_dict(changes):
     table, model = FingerprintTable(), {}
     for name, value in changes:
         name = name or 1
@@ -164,7 +164,7 @@ def test_stamps_behave_like_a_dict(changes):
         assert table.get_fingerprint(name) == model.get(name, 0)
 
 
-def test_stamps_hold_many_entries():
+def test_fingerprint_table_holds_many_entries():
     table = FingerprintTable()
     names = [(number * 0x9E3779B97F4A7C15 + 1) & LAST for number in range(20_000)]
     for name in names:
@@ -177,7 +177,7 @@ def test_stamps_hold_many_entries():
     assert table.count == len(names) // 2
 
 
-def test_stamps_keep_the_extra_value_with_its_entry():
+def test_fingerprint_table_keeps_the_extra_value_with_its_entry():
     table = FingerprintTable()
     for name in range(1, 1_000):
         table.set_fingerprint(name << 3, name, name + 7)
@@ -188,7 +188,7 @@ def test_stamps_keep_the_extra_value_with_its_entry():
     assert [table.fingerprint_at_offset(at) for at in offsets.values()] == [0, 5, 3, 999]
 
 
-def test_stamps_accept_zero_as_a_key():
+def test_fingerprint_table_accepts_zero_as_a_key():
     table = FingerprintTable()
     assert table.get_fingerprint(0) == 0
     table.set_fingerprint(0, 5)

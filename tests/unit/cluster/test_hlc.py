@@ -11,7 +11,7 @@ LAST = 2**64 - 1
 WALLS = st.integers(0, 2**48 - 2)
 
 
-def test_a_version_is_milliseconds_and_counter():
+def test_version_consists_of_milliseconds_and_a_counter():
     clock = HybridClock()
     first, second, third = (
         clock.next_version(1000),

@@ -1,4 +1,4 @@
-"""Merging replicated records gives the same result in any order (R11)."""
+"""Merging replicated records gives the same result in any order."""
 
 from itertools import pairwise
 
@@ -43,7 +43,7 @@ def test_merge_is_idempotent(a, b):
 
 
 @given(BODIES, BODIES)
-def test_newer_version_changes_the_stamps(a, b):
+def test_newer_version_changes_the_fingerprints(a, b):
     assert CODEC.is_valid_body(a)
     merged = CODEC.merge(a, b)
     assert CODEC.highest_version(merged) == max(CODEC.highest_version(a), CODEC.highest_version(b))
@@ -62,7 +62,7 @@ def test_merge_orders_by_version_origin_tombstone_then_bytes():
         assert CODEC.merge(loser, winner) == winner
 
 
-def test_tombstone_has_a_dead_stamp_and_no_payload():
+def test_tombstone_has_a_tombstone_fingerprint_and_no_payload():
     live, dead = CODEC.fingerprints(encode_live_record(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
     live, dead = CODEC.fingerprints(encode_tombstone(7, 1))
@@ -88,7 +88,9 @@ def test_replica_expires_after_its_grace_period():
     assert CODEC.remove_expired_parts(body, 1, 100, 5, 0) is None
     assert CODEC.remove_expired_parts(body, 2, 104, 5, 0) is body
     assert CODEC.remove_expired_parts(body, 2, 105, 5, 0) is None
-    assert CODEC.remove_expired_parts(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
+    assert (
+        CODEC.remove_expired_parts(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
+    )
 
 
 def test_old_tombstone_is_pruned():

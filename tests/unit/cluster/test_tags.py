@@ -1,4 +1,4 @@
-"""Sharing tags: the highest epoch is active, and no node activates itself (R13)."""
+"""Sharing tags: the highest epoch is active, and no node activates itself."""
 
 from __future__ import annotations
 

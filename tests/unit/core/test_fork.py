@@ -73,7 +73,7 @@ def play_steps(flow: Flow, steps: list[tuple[str, int]], method: str) -> None:
 def has_transaction(flow: Flow, name: str, method: str) -> bool:
     """Return True if a branch to phone `name` still has a client transaction.
 
-    Later responses are forwarded statelessly (R4).
+    Later responses are forwarded statelessly.
     """
     requests = [one for one in flow.phones[name].received if one.is_request]
     return any(flow.world.layer.find_client_transaction(one.branch, method) for one in requests)

@@ -1,4 +1,4 @@
-"""Tests that a request needing state is handed to the worker that owns its Call-ID (R3)."""
+"""Tests that a request needing state is handed to the worker that owns its Call-ID."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def identity(*listeners: str) -> ServerIdentity:
         ("urn:service:sos", False),
     ],
 )
-def test_is_ours(uri, is_local):
+def test_local_uris_are_recognised(uri, is_local):
     assert identity().is_ours(parse_uri(uri.encode())) is is_local
 
 
@@ -86,7 +86,7 @@ def test_local_uri_cache_is_limited():
         ("[2001:db8::9]:5060", 2, 1),
     ],
 )
-def test_listener_towards(to, preferred, listener):
+def test_listener_is_chosen_by_destination(to, preferred, listener):
     assert identity().find_compatible_listener(address(to), preferred) == listener
 
 

@@ -94,7 +94,7 @@ def address_result(*addresses: bytes) -> DnsResult:
         (b"sip:[2001:db8::1]:5080;lr", NextHop(b"2001:db8::1", 5080, b"")),
     ],
 )
-def test_next_hop(uri, hop):
+def test_next_hop_is_derived_from_uri(uri, hop):
     assert next_hop(parse_uri(uri), (b"udp",)) == hop
 
 

@@ -99,7 +99,7 @@ def test_result_resumes_the_policy(tmp_path):
     assert world.count("sipherd:pendings_late") == 0
 
 
-def test_timeout_resumes_policy_with_late(tmp_path):
+def test_timeout_resumes_policy_with_timed_out_result(tmp_path):
     world, policy = world_of(tmp_path)
     world.deliver(invite(1), PHONE)
     (response,) = world.wait(2.0)
@@ -121,7 +121,7 @@ def test_result_may_arrive_before_await(tmp_path):
 
 
 @pytest.mark.compiled  # reaching the limit is slow in plain Python
-def test_operations_over_limit_are_late_immediately(tmp_path):
+def test_operations_over_limit_time_out_immediately(tmp_path):
     world, policy = world_of(tmp_path)
     for number in range(bounds.MAX_PENDING_POLICY_LOOKUPS):
         world.deliver(invite(number), PHONE)

@@ -209,7 +209,7 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
         ("CANCEL", "Max-Breadth: 9", 0, [b"9"]),
     ],
 )
-def test_max_breadth(tmp_path, method, headers, given_breadth, expected):
+def test_max_breadth_of_forwarded_request(tmp_path, method, headers, given_breadth, expected):
     relay = relay_of(world(tmp_path), request(method, headers=f"X: 1|{headers}"))
     relay.header_changes().remove(b"X")
     sent = parse(relay.build_branch_request(TARGET, b"z9hG4bKx", 0, given_breadth))
@@ -223,7 +223,7 @@ def test_max_breadth(tmp_path, method, headers, given_breadth, expected):
         *((wrong, None) for wrong in ("-1", "1.5", "many", "999999")),
     ],
 )
-def test_breadth(tmp_path, value, breadth):
+def test_max_breadth_header_is_parsed(tmp_path, value, breadth):
     headers = f"Max-Breadth: {value}" if value else ""
     relay = relay_of(world(tmp_path), request(headers=headers))
     refused = pytest.raises(BadMessage, match="Max-Breadth")

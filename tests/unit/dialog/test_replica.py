@@ -1,4 +1,4 @@
-"""Tests that all nodes resolve conflicting records of one call identically (R11)."""
+"""Tests that all nodes resolve conflicting records of one call identically."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_merge_is_idempotent(a, b):
 
 
 @given(BODIES, BODIES)
-def test_different_records_have_different_stamps(a, b):
+def test_different_records_have_different_fingerprints(a, b):
     assert (CODEC.fingerprints(a) == CODEC.fingerprints(b)) == (a == b)
     live, dead = CODEC.fingerprints(a)
     is_over = decode(KEY, a).state == DialogState.DELETED

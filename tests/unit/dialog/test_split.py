@@ -251,7 +251,7 @@ def test_call_that_also_reached_voicemail_keeps_its_first_answer(pair):
     pair.answer(pair.two)
     pair.wait(12)
     pair.hang_up(pair.two)
-    # a sign of the split
+    # evidence of the split
     pair.one.tracker.on_failure_of_unknown_call(response(486, number=2), b"z9hG4bKx")
     pair.wait(11)
     pair.answer(pair.one, b"box")

@@ -31,7 +31,7 @@ class Step(NamedTuple):
 
 
 class Model:
-    """The bindings of one AoR, contact number -> Bound."""
+    """The bindings of one AoR, contact number -> ModelBinding."""
 
     def __init__(self) -> None:
         self.bindings: dict[int, ModelBinding] = {}

@@ -1,4 +1,4 @@
-"""Merging two nodes' records of an AoR gives the same result in any order (R11)."""
+"""Merging two nodes' records of an AoR gives the same result in any order."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
 
 
 @given(RECORDS, RECORDS)
-def test_stamps_depend_on_versions_but_not_on_order(a, b):
+def test_fingerprints_depend_on_versions_but_not_on_order(a, b):
     assert CODEC.fingerprints(encode(decode(a)[::-1])) == CODEC.fingerprints(a)
 
     def essence(record: bytes) -> set[tuple[object, ...]]:
@@ -156,7 +156,7 @@ def test_stamps_depend_on_versions_but_not_on_order(a, b):
 
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
-def test_brief_record_is_restored_only_from_matching_strings(a, b, noise):
+def test_delta_record_is_restored_only_from_matching_strings(a, b, noise):
     delta = CODEC.encode_delta(a, CODEC.hash_static_part(a))
     assert CODEC.is_valid_body(delta)
     assert CODEC.highest_version(delta) == CODEC.highest_version(a)
@@ -170,7 +170,7 @@ def test_brief_record_is_restored_only_from_matching_strings(a, b, noise):
 
 
 @given(st.binary(min_size=64, max_size=160))
-def test_random_brief_record_never_restores_to_an_invalid_record(noise):
+def test_random_delta_record_never_restores_to_an_invalid_record(noise):
     local = encode([binding()])
     for body in (b"\2" + noise, b"\2\1" + bytes(2) + (72).to_bytes(4, "little") + noise[:64]):
         if CODEC.is_valid_body(body):
@@ -179,7 +179,7 @@ def test_random_brief_record_never_restores_to_an_invalid_record(noise):
             )
 
 
-def test_refresh_is_encoded_as_a_brief_record():
+def test_refresh_is_encoded_as_a_delta_record():
     """The receiver needs only the same strings to restore it."""
     local = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
     remote = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
@@ -194,7 +194,7 @@ def test_refresh_is_encoded_as_a_brief_record():
     )
 
 
-def test_malformed_brief_records_are_rejected():
+def test_malformed_delta_records_are_rejected():
     def delta(*versions: int) -> bytes:
         record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
         return CODEC.encode_delta(record, CODEC.hash_static_part(record))

@@ -192,7 +192,7 @@ def test_several_contacts_one_line_or_many(registrar):
         ({"expires_jitter": 0.1, "random_float": lambda: 0.999}, (C1,), 3241),
     ],
 )
-def test_expiry(registrar, settings, lines, seconds):
+def test_granted_expiry(registrar, settings, lines, seconds):
     registrar.use(**settings)
     result = registrar.register(*lines)
     assert result.headers == b"Contact: <%b>;expires=%d\r\n" % (URI1, seconds)
@@ -232,7 +232,7 @@ def test_only_contacts_in_the_request_are_refreshed(registrar):
     assert registrar.register(contact(1), cseq=3, call_id=b"rebooted").status == 200
 
 
-def test_removal(registrar):
+def test_binding_is_removed(registrar):
     registrar.register(C1, C2)
     result = registrar.register(C1 + b";expires=0", cseq=2)
     assert (result.status, result.is_record_changed) == (200, True)
@@ -352,7 +352,7 @@ OK = b"Contact: <" + URI1 + b">;expires=3600\r\n"
         ("none", True, 200, OK, [b""]),
     ],
 )
-def test_path(registrar, mode, supported, status, headers, stored):
+def test_path_header_is_stored(registrar, mode, supported, status, headers, stored):
     registrar.use(path_mode=mode)
     lines = [C1, PATH, b"Path: <sip:edge2.example.com;lr>"]
     if supported:
@@ -371,7 +371,7 @@ def test_path(registrar, mode, supported, status, headers, stored):
         ("lazy", b"Path, outbound, gruu, x", 420, b"Unsupported: gruu, x\r\n"),
     ],
 )
-def test_require(registrar, mode, required, status, unsupported):
+def test_require_header_is_checked(registrar, mode, required, status, unsupported):
     registrar.use(path_mode=mode)
     result = registrar.register(C1, b"Require: " + required)
     assert result.status == status

@@ -251,7 +251,7 @@ def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
         ] == expected
 
 
-def test_live_and_removed_records_have_separate_stamps():
+def test_live_and_removed_records_have_separate_fingerprints():
     CODEC.compute_fingerprints(encode(live := counted(ScriptTableRecord(), 1)))
     assert CODEC.live_data_fingerprint
     assert not CODEC.tombstone_fingerprint

@@ -16,7 +16,7 @@ from proxy.sip.address import (
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
 
-def test_ipv4():
+def test_ipv4_address_is_parsed():
     address = Address.parse(b"192.0.2.1", 5060)
     assert (address.host, address.port, address.hostport) == (b"192.0.2.1", 5060, b"192.0.2.1:5060")
     assert address.sockaddr == struct.pack("=H", 2) + b"\x13\xc4\xc0\x00\x02\x01" + bytes(8)
@@ -27,7 +27,7 @@ def test_ipv4():
 @pytest.mark.parametrize(
     "text", [b"2001:db8::1", b"[2001:db8::1]", b"2001:DB8:0::1", b"2001:db8:::0.0.0.1"]
 )
-def test_ipv6(text):
+def test_ipv6_address_is_parsed(text):
     address = Address.parse(text, 5060)
     assert (address.host, address.hostport) == (b"2001:db8::1", b"[2001:db8::1]:5060")
     assert len(address.sockaddr) == 28
@@ -110,12 +110,12 @@ def test_ipv4_mapped_addresses_remain_ipv6():
     [b"", b"h", b"1.2.3", b"1.2.3.4.5", b"1.2.3.256", b"01.2.3.4", b"fe80::1%eth0", b"::1::",
      b"[1.2.3.45", b"11.2.3.4]", b"1.2.3.4 ", b"\xff", b"1" * 100],
 )  # fmt: skip
-def test_not_an_address(text):
+def test_invalid_address_text_is_rejected(text):
     with pytest.raises(ValueError, match="not an IP address"):
         Address.parse(text, 5060)
 
 
-def test_bad_ports_and_sockaddrs():
+def test_invalid_ports_and_sockaddrs_are_rejected():
     assert [Address.parse(b"192.0.2.1", port).port for port in (0, 65535)] == [0, 65535]
     for port in (-1, 65536):
         with pytest.raises(ValueError, match="not a port"):
@@ -132,7 +132,7 @@ def test_bad_ports_and_sockaddrs():
             Address.from_sockaddr(raw)
 
 
-def test_unicast():
+def test_unicast_addresses_are_recognised():
     for text in (b"192.0.2.1", b"223.255.255.255", b"240.0.0.1", b"::1", b"2001:db8::1"):
         assert Address.parse(text, 1).is_unicast
     for text in (
@@ -149,7 +149,7 @@ def test_unicast():
 
 @pytest.mark.parametrize(("transport", "flow"), [(TCP, 0), (TLS, 0), (WS, 0x1F)])
 @pytest.mark.parametrize("host", [b"192.0.2.1", b"2001:db8::1"])
-def test_reach_string_round_trips_transport_and_flow(host, transport, flow):
+def test_uri_target_round_trips_transport_and_flow(host, transport, flow):
     address = address_with_transport(Address.parse(host, 5061), transport, flow)
     parsed = address_from_uri_target(address.uri_target)
     assert parsed == address
@@ -175,7 +175,7 @@ def test_reach_string_round_trips_transport_and_flow(host, transport, flow):
         b"192.0.2.1:4294967296;transport=tcp",
     ],
 )
-def test_invalid_reach_string_gives_none(reach):
+def test_invalid_uri_target_gives_none(reach):
     assert address_from_uri_target(reach) is None
 
 

@@ -139,7 +139,7 @@ def test_verifier_cache_is_limited(count, size):
     assert allocated < count * size / 2
 
 
-def test_challenges():
+def test_challenges_are_formatted():
     assert build_challenge(b"example.com", b"abc", SHA_256, b"auth", False) == (
         b'Digest realm="example.com", nonce="abc", qop="auth", algorithm=SHA-256'
     )

@@ -14,7 +14,7 @@ from proxy.sip.message import parse
 from tests.support.sip.samples import REGISTER
 
 
-def test_via():
+def test_via_is_parsed():
     via = parse_via(
         b"SIP/2.0/udp Host.Example:5070;Branch=z9hG4bKx;received=192.0.2.1;rport=40000"
         b';maddr=239.0.0.1;ttl=1;x="a;\\"b"'
@@ -80,7 +80,7 @@ def test_via_with_an_empty_port_or_lookalike_parameters(value):
         (b'" A " <sip:a@b>;x=1 ;', b" A ", b"sip:a@b", b"x=1", b""),
     ],
 )
-def test_name_addr(value, display, uri, params, tag):
+def test_name_addr_is_parsed(value, display, uri, params, tag):
     name_addr = parse_name_addr(value)
     assert (name_addr.display, name_addr.uri, name_addr.params, name_addr.tag) == (
         display,
@@ -126,7 +126,7 @@ def test_contact_inherits_no_fields_from_the_previous_one():
         ]
 
 
-def test_contacts():
+def test_contacts_are_parsed():
     contact_values = parse_contacts(
         [
             b'<sip:a@b>;q=0.7;expires=60;+sip.instance="<urn:uuid:1>";reg-id=2, sip:c@d',
@@ -164,7 +164,7 @@ def test_wildcard_contact():
         [b"<sip:a@b>"] * 33,
     ],
 )
-def test_bad_contacts(lines):
+def test_invalid_contacts_are_rejected(lines):
     with pytest.raises(BadMessage):
         parse_contacts(lines)
 
@@ -182,7 +182,7 @@ def test_bad_contacts(lines):
         *((bad, -1) for bad in (b"", b".", b"1.001", b"2", b"0x", b"-1", b"9" * 5_000)),
     ],
 )
-def test_q_values(text, q):
+def test_q_values_are_parsed(text, q):
     assert parse_contacts([b"<sip:a@b>;q=" + text])[0].q == q
 
 
@@ -194,7 +194,7 @@ def test_quoted_and_empty_numeric_contact_parameters():
     assert (contact.expires, contact.reg_id, contact.q, contact.instance) == (3600, 0, -1, b"")
 
 
-def test_routes():
+def test_routes_are_parsed():
     name_addrs = parse_routes([b'<sip:a;lr>;x=y , "P" <sip:b>', b"<sip:c>"])
     assert [route.uri for route in name_addrs] == [b"sip:a;lr", b"sip:b", b"sip:c"]
     assert name_addrs[0].param(b"x") == b"y"
@@ -202,7 +202,7 @@ def test_routes():
 
 
 @pytest.mark.parametrize("lines", [[b"sip:a;lr"], [b""], [b"<sip:a>,"], [b"<sip:a>"] * 33])
-def test_bad_routes(lines):
+def test_invalid_routes_are_rejected(lines):
     with pytest.raises(BadMessage):
         parse_routes(lines)
 
@@ -212,11 +212,11 @@ def test_bad_routes(lines):
     [(b"0", 0), (b"3600", 3600), (b"4294967295", 4294967295), (b"4294967296", 3600), (b"", 3600),
      (b"-1", 3600), (b"1 2", 3600), (b"1:", 3600), (b"00000000001", 3600), (b"9" * 20, 3600)],
 )  # fmt: skip
-def test_expires(text, seconds):
+def test_expires_is_parsed(text, seconds):
     assert parse_expires(text) == seconds
 
 
-def test_cseq():
+def test_cseq_is_parsed():
     assert parse(REGISTER.replace(b"CSeq: 42", b"CSeq: 2147483647")).cseq == 2147483647
     with pytest.raises(BadMessage, match="CSeq"):
         parse(REGISTER.replace(b"CSeq: 42", b"CSeq: 2147483648"))

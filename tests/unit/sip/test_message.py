@@ -124,7 +124,7 @@ def test_structured_fields_are_parsed_lazily():
     assert m.to_addr.uri == b"sip:bob@example.com"
 
 
-def test_methods():
+def test_methods_are_recognised():
     methods = (
         "INVITE ACK BYE CANCEL REGISTER OPTIONS PRACK UPDATE INFO REFER SUBSCRIBE NOTIFY MESSAGE"
     )

@@ -72,7 +72,7 @@ def test_to_tag_is_appended_last(to):
         (b";x; RPORT ;y", b"1.2.3.4", b";x; RPORT=40000;received=1.2.3.4 ;y"),
     ],
 )
-def test_top_via_fixed(params, source, fixed):
+def test_top_via_gets_received_and_rport(params, source, fixed):
     value = b"SIP/2.0/UDP 192.0.2.10:5060;branch=z9hG4bK-first"
     request = parse(INVITE.replace(value, value + params))
     datagram = Address.parse(source, 40000)

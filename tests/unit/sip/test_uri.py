@@ -15,7 +15,7 @@ from proxy.sip.uri import (
 )
 
 
-def test_parts():
+def test_uri_parts_are_parsed():
     uri = parse_uri(b"sips:alice:secret@EXAMPLE.com:5071;Transport=TCP;lr;maddr=239.1.1.1?a=b&c=d")
     assert (uri.scheme, uri.is_sip, uri.user, uri.password) == (b"sips", True, b"alice", b"secret")
     assert (uri.host, uri.port, uri.host_is_v6) == (b"example.com", 5071, False)
@@ -110,13 +110,13 @@ DIFFERENT = [
 
 
 @pytest.mark.parametrize(("left", "right"), EQUAL)
-def test_equal(left, right):
+def test_equivalent_uris_are_equal(left, right):
     assert uri_equal(parse_uri(left), parse_uri(right))
     assert uri_equal(parse_uri(right), parse_uri(left))
 
 
 @pytest.mark.parametrize(("left", "right"), DIFFERENT)
-def test_different(left, right):
+def test_different_uris_are_not_equal(left, right):
     assert not uri_equal(parse_uri(left), parse_uri(right))
     assert not uri_equal(parse_uri(right), parse_uri(left))
 

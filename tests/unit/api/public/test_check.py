@@ -47,7 +47,7 @@ def test_reference_policy_has_no_findings(tmp_path):
         ("request.has_free_gateway('pbx')", "there is no [gateways.pbx]"),
     ],
 )
-def test_mistake_is_reported_with_its_line(tmp_path, statement, message):
+def test_error_is_reported_with_its_line(tmp_path, statement, message):
     reported = findings(write_policy(tmp_path, invite_handler(statement)), Config())
     assert [each for each in reported if each.startswith("4: ") and message in each], reported
 

@@ -1,4 +1,4 @@
-"""What the server does for a decorated policy without a line of code."""
+"""The default behaviour that the server gives a decorated policy."""
 
 import sys
 

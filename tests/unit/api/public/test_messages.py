@@ -142,7 +142,7 @@ def test_sdp_reads_see_earlier_edits(tmp_path):
     assert evaluate(tmp_path, "(bool(request.sdp), request.sdp.keep_codecs('x'))") == (False, True)
 
 
-def test_empty_target_list_is_480_unless_the_handler_goes_on(tmp_path):
+def test_empty_target_list_is_480_unless_the_handler_continues(tmp_path):
     body = """
         result = await request.relay(request.lookup())
         if request.uri.user == "carol" and result.status == 480:

@@ -217,7 +217,7 @@ async def general_call(request: Request) -> None:
 
 
 class CallPathPair(PathPair):
-    """Twins whose policies authenticate and forward INVITEs, with the password in the cache."""
+    """Two nodes whose policies authenticate and forward INVITEs, with the password in the cache."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)

@@ -68,7 +68,7 @@ def test_retransmitted_2xx_gets_another_ack(tmp_path):
         harness.advance()
 
 
-@pytest.mark.parametrize("answering_fork", ["103", "another phone of his"])
+@pytest.mark.parametrize("answering_fork", ["103", "another fork"])
 def test_sdp_answer_from_183_of_same_fork_is_used(tmp_path, answering_fork):
     harness = BlindTransfer(tmp_path)
     third, tag = harness.target, answering_fork.replace(" ", "-")

@@ -41,7 +41,7 @@ class Nodes:
         return self.flow.world.dialog_table.scan(0, 100)[0]
 
     def switch_to(self, records: list[tuple[bytes, bytes]], node: int = 2) -> None:
-        """Switch to `node`, whose dialog table then contains the records in `records`."""
+        """Switch to `node`, whose dialog table then contains `records`."""
         self.flow.replicated_dialogs = records
         self.flow.run(["failover"])
         tracker = self.flow.world.worker.dialog_tracker

@@ -60,7 +60,7 @@ def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node
 
 
 @pytest.mark.parametrize("status", [200, 481])
-def test_call_that_has_stopped_ringing_through_the_peer_is_left_alone(node: Node, status) -> None:
+def test_call_that_has_stopped_ringing_through_the_peer_is_not_changed(node: Node, status) -> None:
     _, cancel = time_out_without_peer(node)
     assert node.answer(cancel, status) + node.advance(60) + node.tick() + node.advance(5) == []
 

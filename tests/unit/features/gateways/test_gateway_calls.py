@@ -154,7 +154,7 @@ NORTH_WEST = {"gw.example.net": ["192.0.2.48:5060", "192.0.2.49:5060"]}
 def test_each_gateway_address_has_own_ringing_timeout_and_response(
     tmp_path: Path, ringing_within: int, status: int, expected: dict[int, str]
 ) -> None:
-    """`status` is the status with which the second address responds, or 0 for no response."""
+    """`status` is the second address's response, or 0 for no response."""
     members = {"north": {"uri": "sip:gw.example.net"}, "south": {"uri": "sip:192.0.2.51"}}
     kit = trunk(tmp_path, members, NORTH_WEST, ringing_within=ringing_within)
     host_by_second = {0: call(kit).to.host.decode()[-2:]}

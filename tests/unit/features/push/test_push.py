@@ -536,7 +536,7 @@ def test_request_is_not_stored_while_row_is_locked(phones):
         ("voip", "AAAA:voip&BBBB"),
     ],
 )
-def test_unnamed_apple_token_gets_the_type_that_is_left(kinds, prid):
+def test_unnamed_apple_token_gets_the_remaining_type(kinds, prid):
     client = PushablePhone(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
     parameters = [client.push_parameters(event) for event in ("call", "message")]
     assert [(each["prid"], each["param"]) for each in parameters] == [

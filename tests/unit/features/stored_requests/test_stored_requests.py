@@ -125,7 +125,7 @@ def test_finished_requests_are_swept_from_table(kit):
 
 
 def test_row_version_increases_with_each_change(kit):
-    """The higher version wins, in whatever order other nodes receive the changes (R11)."""
+    """The higher version wins, in whatever order other nodes receive the changes."""
     worker, seen = kit.world.worker, []
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)

@@ -1,4 +1,4 @@
-"""While a peer is missing, silence ends no call, because the peer may have got the message."""
+"""While a peer is missing, a timeout ends no call, because the peer may have got the response."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ SECTIONS = sections(SHELL)
         (['["a:", "b:"]', "x=1"], [["a:", "b:"], "x=1"]),
     ],
 )
-def test_parse_params(arguments, params):
+def test_ctl_parameters_are_parsed(arguments, params):
     assert parse_params(arguments) == params
 
 

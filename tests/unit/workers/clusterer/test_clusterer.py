@@ -177,7 +177,7 @@ def test_non_command_messages_are_forwarded_to_peers(clusterer):
     assert clusterer.run_command("reload") == ""
 
 
-STATISTIC_BY_COUNTER = (  # tallies of the bus and of each cluster, as name or name=statistic
+STATISTIC_BY_COUNTER = (  # counters of the bus and of each cluster, as name or name=statistic
     "sent=frames_sent sent_bytes=bytes_sent received=frames_received received_bytes=bytes_received "
     "dropped_frames=frames_dropped dropped_beats=beats_dropped bad_frames impostors "
     "refused_connections=connections_refused",
@@ -187,7 +187,7 @@ STATISTIC_BY_COUNTER = (  # tallies of the bus and of each cluster, as name or n
 )
 
 
-def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
+def test_each_counter_is_added_to_its_statistic_once(clusterer, child):
     report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
         (each.outbox.counters, STATISTIC_BY_COUNTER[1])
@@ -908,7 +908,7 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
         ("dlg_cluster_sync", [], ("synchronize", DIALOGS)),
     ],
 )
-def test_each_control_command_sends_matching_clusterer_order(
+def test_each_control_command_sends_matching_clusterer_command(
     child, monkeypatch, command, params, order
 ):
     monkeypatch.setattr(

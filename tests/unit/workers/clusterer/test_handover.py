@@ -1,4 +1,4 @@
-"""An impaired node gives way to a healthier peer, but never leaves the virtual IP with no node."""
+"""An impaired node hands over to a healthier peer, but some node always keeps the virtual IP."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def settle(own: NodeImpairmentSeverity, peer: NodeImpairmentSeverity) -> int:
     return decision.update(own, {2: peer}, False, FAILOVER_DELAY_MS)
 
 
-def test_only_a_serving_node_with_a_healthier_peer_gives_way():
+def test_only_a_serving_node_with_a_healthier_peer_hands_over():
     handing_over = {pair for pair in product(NodeImpairmentSeverity, repeat=2) if settle(*pair)}
     assert handing_over == {(PARTIAL, NONE), (TOTAL, NONE), (TOTAL, PARTIAL)}
 

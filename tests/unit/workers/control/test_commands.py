@@ -310,7 +310,7 @@ def test_json_rpc_errors(child, line, code):
     assert ("`help` lists" in error.get("data", "")) == (code in (-32_601, -32_602))
 
 
-def test_json_rpc(child):
+def test_json_rpc_single_and_batch_requests(child):
     endpoint = JsonRpcServer(child)
     response = orjson.loads(handle_line(endpoint, orjson.dumps(REQUEST)))
     assert (response["jsonrpc"], response["id"]) == ("2.0", 1)

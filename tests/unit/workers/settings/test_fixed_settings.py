@@ -123,7 +123,7 @@ NON_DEFAULT_SETTINGS: dict[str, dict[str, Any]] = {
 
 @pytest.fixture
 def config(config: Config) -> Config:
-    """Return a configuration in which every value of `NON_DEFAULT_SETTINGS` differs from its default."""
+    """Return a configuration with `NON_DEFAULT_SETTINGS`; assert that none is a default."""
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     changed = Config.model_validate({**sections, **NON_DEFAULT_SETTINGS})
     defaults = Config()
@@ -345,7 +345,7 @@ def test_credential_cache_uses_configured_ttls(config, child):
     assert (user_cache.ttl, user_cache.negative_ttl, user_cache.stale_seconds) == (70, 7, 700)
 
 
-def test_greeter_uses_configured_origins_and_proxies(config):
+def test_handshaker_uses_configured_origins_and_proxies(config):
     greeter = ConnectionHandshaker(config.streams, None)
     assert greeter.origins == ("https://phone.example.com",)
     assert parse_source_key("198.51.100.7") in greeter.trusted_proxies

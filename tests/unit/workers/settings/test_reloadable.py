@@ -24,7 +24,7 @@ from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.udp.revision import WorkerConfigRevision
 
-# Which part of a worker follows a setting: (section, setting, another value), and what it is then.
+# (section, setting, new value) -> (function that reads it from a worker, expected result)
 # fmt: off
 APPLIED_BY_WORKER: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("auth", "algorithms", ("MD5",)): (

@@ -302,7 +302,7 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
     assert not any(os.path.exists(f"/proc/self/fd/{each}") for each in (fd, *state.files.values()))
 
 
-def test_a_trial_says_its_version():
+def test_trial_run_reports_its_version():
     assert parse_dry_run_result(ProcessExit(1, 0), ["noise", '{"version":"2"}']) == "2"
 
 
@@ -317,7 +317,7 @@ def test_a_trial_says_its_version():
         (["x" * 999 + ": its end"], ProcessExit(1, 1), "x: its end (exit status 1"),
     ],
 )
-def test_a_trial_that_fails_says_why(lines, exit, message):
+def test_failed_trial_run_reports_the_reason(lines, exit, message):
     with pytest.raises(SipherdError) as caught:
         parse_dry_run_result(exit, lines)
     assert message in str(caught.value)

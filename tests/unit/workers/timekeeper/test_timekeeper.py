@@ -208,7 +208,7 @@ def test_each_exceeded_limit_has_its_log_line(child, lines):
     ] * 6
 
 
-def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch):
+def test_peer_bindings_and_tombstones_follow_cluster_cutoffs(child, monkeypatch):
     monkeypatch.setattr(
         Config, "is_content_replicated", lambda self, content: content == "location"
     )

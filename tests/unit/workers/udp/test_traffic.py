@@ -110,13 +110,13 @@ def test_last_histogram_ends_at_last_column(counters):
     assert counters.get(measures.METRIC_COLUMN_COUNT - 1) == 2 * 10**10
 
 
-# -- Tallies of a worker's components are added to its counters -----------------------------------
+# -- Counts of a worker's components are added to its counters
 
 
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 
 
-def test_every_tally_has_a_counter_of_its_own():
+def test_every_component_count_has_a_counter_of_its_own():
     assert len(set(PUBLISHED_COUNTERS)) == len(PUBLISHED_COUNTERS)
     assert {column for column, _ in TRANSACTION_COUNTERS} == set(range(2, 1 + max(TransactionStat)))
 

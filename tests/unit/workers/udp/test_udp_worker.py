@@ -225,9 +225,7 @@ def run_initial_wait(
     orders: tuple[WorkerCommand | None, ...] = (),
     is_supervised: bool = True,
 ) -> tuple[list[Any], list[Any]]:
-    """Run `UdpWorker.wait_for_initial_data`; return the datagrams it processed and what it logged
-    or counted.
-    """
+    """Run `wait_for_initial_data`; return the processed datagrams and what it reported."""
     processed, reported, ordered = [], [], chain(orders, repeat(None))
     worker: Any = SimpleNamespace(
         process_context=SimpleNamespace(
