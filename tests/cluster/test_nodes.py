@@ -49,4 +49,4 @@ def test_two_nodes_never_exceed_carrier_call_limit(run_load_test, limit):
     done = run_load_test("loadtests.reliability.trunks", *arguments)
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
-    assert [each["most"] for each in report["rounds"].values()] == [report["limit"]] * 2
+    assert [result["most"] for result in report["rounds"].values()] == [report["limit"]] * 2

@@ -28,8 +28,8 @@ def phones(party) -> Callable[[str], list[Party]]:
 
     def make(mark: str) -> list[Party]:
         parties = [party(name + mark) for name in ("ann", "bob", "c")]
-        for each in parties:
-            each.register()
+        for phone in parties:
+            phone.register()
         return parties
 
     return make
@@ -57,7 +57,7 @@ def end(server: Sipherd, call: str) -> None:
 def session(server: Sipherd, party: Party) -> dict:
     """Return the b2b_list entry of the session that includes a party."""
     sessions = server.ctl("b2b_list")["Tuples"]
-    return next(each for each in sessions if party.user in str(each["BRIDGE_ENTITIES"]))
+    return next(entry for entry in sessions if party.user in str(entry["BRIDGE_ENTITIES"]))
 
 
 def test_leg_can_be_bridged_repeatedly(sipherd, phones_in_call):
@@ -160,7 +160,7 @@ def test_trigger_scenario_connects_two_parties(sipherd, phones, party_name, when
         crash.wait()
     ann.wait_until_bridged(ann.incoming_dialog(), carl)
     carl.hang_up(carl.incoming_dialog(), ann)
-    assert [len(each.received_requests("INVITE")) for each in (ann, carl)] == [2, 1]
+    assert [len(phone.received_requests("INVITE")) for phone in (ann, carl)] == [2, 1]
 
 
 def test_first_party_gets_bye_if_second_party_fails(sipherd, phones):

@@ -77,8 +77,8 @@ def test_call_fails_over_to_next_carrier(server, carriers, tmp_path):
     frozen = Sipp(tmp_path, "uas", to, port=carriers.north["frozen"])
     busy = Sipp(tmp_path, "uas_unavailable", to, port=carriers.north["unavailable"])
     try:
-        for each in (south, frozen, busy):
-            each.wait_listening()
+        for carrier in (south, frozen, busy):
+            carrier.wait_listening()
         os.kill(frozen.process.pid, signal.SIGSTOP)
         # The response timeout is set to three seconds; timer B would take 32.
         callers = [Sipp(tmp_path, "uac", to, user=name, timeout=15) for name in FAULTS[:4]]
@@ -87,8 +87,8 @@ def test_call_fails_over_to_next_carrier(server, carriers, tmp_path):
         south.wait().check(4)
         busy.wait().check(1)
     finally:
-        for each in (south, frozen, busy):
-            each.stop()
+        for carrier in (south, frozen, busy):
+            carrier.stop()
 
 
 def test_no_failover_after_ringing(server, carriers, tmp_path):

@@ -85,7 +85,7 @@ class Prometheus:
                 series = json.load(response)["data"]["result"]
         except OSError:  # still starting
             return []
-        return [each["metric"] | {"value": float(each["value"][1])} for each in series]
+        return [item["metric"] | {"value": float(item["value"][1])} for item in series]
 
     def stop(self) -> None:
         self.process.terminate()
@@ -148,7 +148,7 @@ def panels() -> dict[str, list[str]]:
     for panel in json.loads((PROJECT_ROOT / "conf" / "grafana.json").read_text())["panels"]:
         queries = [target["expr"] for target in panel["targets"]]
         for name, value in VARIABLES.items():
-            queries = [each.replace(name, value) for each in queries]
+            queries = [query.replace(name, value) for query in queries]
         queries_by_title[panel["title"]] = queries
     return queries_by_title
 
@@ -164,7 +164,7 @@ def test_every_grafana_panel_has_data(cluster):
     whole = "count(sipherd_gateway_attempts_total == 4) and sum(up) == 2"
     ask = partial(ask, at=wait_for(lambda: ask(whole, at := time.time() - 1) and at))
     series_by_title = {
-        title: [ask(each) for each in queries] for title, queries in panels().items()
+        title: [ask(query) for query in queries] for title, queries in panels().items()
     }
     assert [title for title, series in series_by_title.items() if not any(series)] == []
     (ratio,) = series_by_title["Answer-seizure ratio"][0]
@@ -175,5 +175,5 @@ def test_every_grafana_panel_has_data(cluster):
     for label in ("gateway", "limit"):
         assert ask(f"rate(sipherd_refusals_{label}_total[1m]) > 0"), label
     calls, capacity = series_by_title["Concurrent calls per gateway"]
-    assert {each["value"] for each in capacity} == {20}
+    assert {sample["value"] for sample in capacity} == {20}
     assert len(calls) == 2

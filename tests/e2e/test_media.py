@@ -451,22 +451,22 @@ def test_relays_are_loaded_from_database(tmp_path):
         '[dialog]\nenabled = true\n[media]\ntable = "rtpengine"\n'
     )
 
-    def say(statement: str) -> None:
+    def execute(statement: str) -> None:
         with closing(sqlite3.connect(tmp_path / "engines.db")) as database, database:
             database.execute(statement)
 
     with Rtpengine(tmp_path) as one, Rtpengine(tmp_path, SECOND_RELAY_HOST) as other:
-        say(f"INSERT INTO rtpengine (socket, set_id) VALUES ('udp:{one.address}', 3)")
+        execute(f"INSERT INTO rtpengine (socket, set_id) VALUES ('udp:{one.address}', 3)")
         with Sipherd(tmp_path, settings=settings) as server:
             at = (server.host, server.port)
             with Phone("alice", at) as alice, Phone("bob", at) as bob:
                 bob.register()
                 first = establish_call(alice, bob)
                 assert len(one.active_call_ids()) == 1
-                say(f"UPDATE rtpengine SET socket = 'udp:{other.address}'")
+                execute(f"UPDATE rtpengine SET socket = 'udp:{other.address}'")
                 assert server.ctl("rtpengine_reload") == "OK"
                 (listed,) = server.ctl("rtpengine_show")
-                assert [each["url"] for each in listed["Nodes"]] == [f"udp:{other.address}"]
+                assert [node["url"] for node in listed["Nodes"]] == [f"udp:{other.address}"]
 
                 def uses_other_relay() -> bool:
                     """Return True once the workers have seen the change; each checks once per

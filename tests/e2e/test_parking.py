@@ -71,7 +71,7 @@ cdr_file = "{directory}/calls.json"
 
 def is_free(server: Sipherd, slot: str) -> bool:
     """Return True if no call is parked in a slot."""
-    return f"{slot}@example.com" not in {each["place"] for each in server.ctl("parked_list")}
+    return f"{slot}@example.com" not in {call["place"] for call in server.ctl("parked_list")}
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
@@ -96,7 +96,7 @@ def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, relay):
     assert wait_until(lambda: are_relays_idle([relay]), 20, 0.1)
     assert wait_until(lambda: len(read_cdrs(sipherd)) == 3, 20, 0.1)
     first, waited, fetched = read_cdrs(sipherd)
-    assert [each["transferred_by"] for each in (first, waited)] == ["", "bob@example.com"]
+    assert [cdr["transferred_by"] for cdr in (first, waited)] == ["", "bob@example.com"]
     assert (first["joined"], fetched["joined"]) == (fetched["did"], first["did"])
     expect_history(sipherd, "701", "called, transferred by bob@example.com, talked for")
 
@@ -217,7 +217,7 @@ def test_b2b_bridge_command_parks_a_call(sipherd, party):
         == "OK"
     )
     bob.expect("BYE")
-    parker_by_slot = {each["place"]: each["parked_by"] for each in sipherd.ctl("parked_list")}
+    parker_by_slot = {call["place"]: call["parked_by"] for call in sipherd.ctl("parked_list")}
     assert parker_by_slot["70d@example.com"] == "b2b_bridge"
     refer = ann.send_request(
         "REFER", caller_dialog, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n"

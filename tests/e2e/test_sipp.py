@@ -28,18 +28,18 @@ def call(
 ) -> tuple[Statistics, Statistics]:
     """Register a callee, make `calls` calls, and return the UAC's and UAS's statistics."""
     user = callee or f"{uas}-{'six' if ':' in local else 'four'}"
-    answering = sipp(uas, local, calls=calls, options=uas_options, timeout=timeout)
-    answering.wait_listening()
+    uas_process = sipp(uas, local, calls=calls, options=uas_options, timeout=timeout)
+    uas_process.wait_listening()
     sipp(
         "register_only",
         local,
         user=user,
-        options=("-key", "target", answering.address),
+        options=("-key", "target", uas_process.address),
     ).wait().check(1)
     calling = sipp(
         uac, local, calls=calls, rate=rate, user=user, options=uac_options, timeout=timeout
     )
-    return calling.wait(), answering.wait()
+    return calling.wait(), uas_process.wait()
 
 
 def test_register_refresh_fetch_unregister(sipp):

@@ -54,14 +54,14 @@ def tunnel(port: int) -> Iterator[int]:
                 while True:
                     # select does not see data that TLS has already decrypted
                     ready = [far] if far.pending() else select.select([tcp_socket, far], [], [])[0]
-                    for each in ready:
+                    for sock in ready:
                         try:
-                            data = each.recv(65_536)
+                            data = sock.recv(65_536)
                         except ssl.SSLWantReadError:  # a TLS record without SIP data
                             continue
                         if not data:
                             return
-                        (far if each is tcp_socket else tcp_socket).sendall(data)
+                        (far if sock is tcp_socket else tcp_socket).sendall(data)
 
         threading.Thread(target=carry, daemon=True).start()
         yield listener.getsockname()[1]
@@ -72,14 +72,14 @@ def call(directory: Path, server: Sipherd, port: int, streams: str) -> None:
     udp = f"127.0.0.1:{server.port}"
     to = f"127.0.0.1:{port}" if streams == "caller" else udp
     options = {"caller": (), "callee": (), streams: OVER_TCP}
-    answering = Sipp(directory, "uas", udp, calls=CALLS, options=options["callee"])
-    target = answering.address + (";transport=tcp" if streams == "callee" else "")
+    uas = Sipp(directory, "uas", udp, calls=CALLS, options=options["callee"])
+    target = uas.address + (";transport=tcp" if streams == "callee" else "")
     user = f"sipp-{port}-{streams}"
     register = Sipp(directory, "register_only", udp, user=user, options=("-key", "target", target))
     register.wait().check(1)
     calling = Sipp(directory, "uac", to, calls=CALLS, rate=20, user=user, options=options["caller"])
     calling.wait().check(CALLS)
-    answering.wait().check(CALLS)
+    uas.wait().check(CALLS)
 
 
 @pytest.mark.parametrize("streams", ["caller", "callee"])

@@ -95,13 +95,15 @@ def server(tmp_path_factory: pytest.TempPathFactory, trunks: dict[str, Party]) -
 
 def is_up(server: Sipherd, name: str) -> bool:
     """Return True if the server considers a gateway up."""
-    is_up_by_name = {each["name"]: each["up"] for each in server.ctl("gateway_list")["Gateways"]}
+    is_up_by_name = {
+        gateway["name"]: gateway["up"] for gateway in server.ctl("gateway_list")["Gateways"]
+    }
     return bool(is_up_by_name[name])
 
 
 def is_registered(server: Sipherd, registrar: str) -> bool:
     """Return True if the server is registered at this registrar."""
-    states = {each["registrar"]: each["state"] for each in server.ctl("reg_list")["Records"]}
+    states = {record["registrar"]: record["state"] for record in server.ctl("reg_list")["Records"]}
     return bool(states[registrar] == "REGISTERED_STATE")
 
 
@@ -222,9 +224,9 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 trunk.expect("BYE", after=byes)
             else:
                 bye = trunk.send_request("BYE", trunk.incoming_dialog())
-                got = phone.expect(method="BYE")
-                assert f"<{got.uri}>" == phone.contact
-                phone.respond(got, 200, "OK")
+                received_bye = phone.expect(method="BYE")
+                assert f"<{received_bye.uri}>" == phone.contact
+                phone.respond(received_bye, 200, "OK")
                 assert trunk.await_response(bye).status == 200
 
         for ends in ("phone", "trunk"):

@@ -63,10 +63,14 @@ def refer_from_callee(kit: PolicyKit, refer_to: str) -> list[Sent]:
         f"Call-ID: {invite.header('Call-ID')}\nCSeq: 1 REFER\n"
         f"Contact: <{invite.message.request_uri.decode()}>\nRefer-To: <{refer_to}>",
     )
-    assert any(each.line.startswith("202") for each in sent), [*map(str, sent)]
+    assert any(datagram.line.startswith("202") for datagram in sent), [*map(str, sent)]
     sent += kit.answer(sent[-1], 200) + kit.advance(0.2)  # the first NOTIFY
     assert kit.count("sipherd:policy_errors") == 0, kit.log
-    return [each for each in sent if each.line.startswith("INVITE") and not each.message.to_tag]
+    return [
+        datagram
+        for datagram in sent
+        if datagram.line.startswith("INVITE") and not datagram.message.to_tag
+    ]
 
 
 def test_teams_is_recognised_anywhere_in_its_networks_but_only_over_tls(tmp_path):

@@ -258,6 +258,6 @@ def test_history_has_reason_and_warning_of_the_pbx(profiles):
     events = kit.world.log.history_events
     if profiles is not None:
         records = kit.world.dialog_table.scan(0, 99)[0]
-        events = [call_history_event(decoded.decode(*each)) for each in records]
+        events = [call_history_event(decoded.decode(*record)) for record in records]
     details = b'Reason: Q.850;cause=1, Warning: 399 pbx "no route"'
-    assert [(each.code, each.details) for each in events] == [(404, details)]
+    assert [(event.code, event.details) for event in events] == [(404, details)]

@@ -9,7 +9,7 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
 
 
 @pytest.mark.parametrize(
-    ("said", "priority"),
+    ("health_line", "priority"),
     [
         ("0 serving", "10"),
         ("2 serving, but not synchronised: node 2 is unreachable", "0"),
@@ -20,9 +20,11 @@ FAILOVER = Path(__file__).resolve().parents[2] / "conf" / "failover"
         ("0 serving\n1 not serving: the server is stopping", "-254"),
     ],
 )
-def test_keepalived_prefers_fully_synced_node(tmp_path, said, priority):
+def test_keepalived_prefers_fully_synced_node(tmp_path, health_line, priority):
     server, health = tmp_path / "sipherd", tmp_path / "health"
-    server.write_text(f'#!/bin/sh\necho "$@" >"{tmp_path}/words"\ncat <<\'END\'\n{said}\nEND\n')
+    server.write_text(
+        f'#!/bin/sh\necho "$@" >"{tmp_path}/words"\ncat <<\'END\'\n{health_line}\nEND\n'
+    )
     server.chmod(0o755)
     text = (FAILOVER / "tell-keepalived").read_text()
     for installed, local_path in (

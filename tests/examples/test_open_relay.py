@@ -111,5 +111,5 @@ def test_published_policy_gets_no_open_relay_warning(name, tmp_path):
 def test_abusive_requests_expose_an_open_relay(tmp_path):
     source = "async def on_request(r):\n    r.relay() if r.in_dialog else r.reply(404)\n"
     script = write_policy(tmp_path, source)
-    assert any(f"{THIRD_PARTY}:5060 INVITE" in each for each in forwarded_abuse(script))
+    assert any(f"{THIRD_PARTY}:5060 INVITE" in line for line in forwarded_abuse(script))
     assert warned_lines(script) == [2]

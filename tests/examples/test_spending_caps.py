@@ -61,7 +61,7 @@ def refer(kit: PolicyKit, answer: Sent, target: str) -> list[Sent]:
         lines = [
             f"REFER {uri} SIP/2.0",
             build_via_line(answer.to, cseq),
-            *(f"Route: {each.decode()}" for each in answer.message.values(RECORD_ROUTE)[::-1]),
+            *(f"Route: {route.decode()}" for route in answer.message.values(RECORD_ROUTE)[::-1]),
             *(f"{name}: {answer.header(name)}" for name in ("From", "To", "Call-ID")),
             f"CSeq: {cseq} REFER",
             f"Refer-To: <sip:{target}@example.com>",
@@ -69,7 +69,7 @@ def refer(kit: PolicyKit, answer: Sent, target: str) -> list[Sent]:
         ]
         sent = kit.receive("\n".join([*lines, "Max-Forwards: 70", "Content-Length: 0"]))
         if authorization or not sent[-1].line.startswith("407"):
-            assert not [each for each in sent if each.line.startswith("REFER")]
+            assert not [datagram for datagram in sent if datagram.line.startswith("REFER")]
             return sent + kit.advance(0.1)  # the new INVITE is sent from a timer
         authorization = [credentials(sent[-1].message, "REFER", uri, "bob", PASSWORD)]
 

@@ -260,15 +260,15 @@ def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
         (headers_.parse_name_addr, ADDRESS),
         (uri_.parse_uri, URI),
     ):
-        made = result_or_error(call, data)
-        results.append(made if isinstance(made, tuple) else _fields(made, names))
+        result = result_or_error(call, data)
+        results.append(result if isinstance(result, tuple) else _fields(result, names))
     for call in (headers_.split_commas, headers_.parse_expires):
         results.append(
             result_or_error(call, data if call is headers_.parse_expires else data[:200])
         )
     contacts = result_or_error(headers_.parse_contacts, [data])
     if isinstance(contacts, list):
-        contacts = [_fields(one, CONTACT) for one in contacts]
+        contacts = [_fields(contact, CONTACT) for contact in contacts]
     results.append(contacts)
     credentials_result = result_or_error(modules["credentials"].parse_credentials, data)
     whole = credentials_result is None or isinstance(credentials_result, tuple)

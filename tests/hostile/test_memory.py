@@ -46,7 +46,7 @@ class Flood:
 
     def round(self, watch: Callable[[bytes], object] = len) -> int:
         """Send `ROUND` mutated messages, let all timers expire, and return the blocks in use."""
-        chance = self.mutator.rng
+        rng = self.mutator.rng
         for sent in range(ROUND):
             self.number += 1
             if sent % (10 * BATCH) == 0:
@@ -57,8 +57,8 @@ class Flood:
                         self.number,
                     )
                 )
-            good = instantiate_template(chance.choice(self.templates), self.number)
-            mutant = self.mutator.mutate(good, chance.choice(self.templates))
+            good = instantiate_template(rng.choice(self.templates), self.number)
+            mutant = self.mutator.mutate(good, rng.choice(self.templates))
             watch(mutant)
             self.send(mutant)
             if sent % BATCH == 0:

@@ -307,18 +307,18 @@ def test_two_clusters_share_one_bus(pair):
     register(one, "alice")
     wait_for(lambda: has_binding(two, "alice"))
     assert not has_binding(three, "alice")
-    lists = {each["cluster_id"]: each["Capabilities"] for each in list_clusters(one)}
-    assert [each["name"] for each in lists[9]] == ["ratelimit-pipe-repl"]
-    assert "usrloc-contact-repl" in [each["name"] for each in lists[1]]
+    lists = {cluster["cluster_id"]: cluster["Capabilities"] for cluster in list_clusters(one)}
+    assert [entry["name"] for entry in lists[9]] == ["ratelimit-pipe-repl"]
+    assert "usrloc-contact-repl" in [entry["name"] for entry in lists[1]]
     assert statistic(three, "records_applied") == 0
 
 
 def all_synced(server: Server, clusters: int) -> bool:
-    found = server.ctl("cluster_status")["Clusters"]
-    states = {state for each in found for state in each["nodes"].values()}
+    statuses = server.ctl("cluster_status")["Clusters"]
+    states = {state for cluster in statuses for state in cluster["nodes"].values()}
     return (
-        len(found) == clusters
-        and all(each["synced"] for each in found)
+        len(statuses) == clusters
+        and all(cluster["synced"] for cluster in statuses)
         and states == {UP_TO_DATE_TEXT}
     )
 
@@ -439,15 +439,15 @@ def sql(server: Server, statement: str) -> list[tuple[object, ...]]:
 
 
 def domains(server: Server) -> list[str]:
-    return [each["name"] for each in server.ctl("domain_dump")["Domains"]]
+    return [domain["name"] for domain in server.ctl("domain_dump")["Domains"]]
 
 
 def test_provisioned_rows_replicate_and_take_effect(make_server):
     pair = Pair(make_server)
     one = pair.node(1, pair.url(2), PROVISIONED_SETTINGS)
     other = pair.node(2, pair.url(1), PROVISIONED_SETTINGS)
-    for each in (one, other):
-        create_tables(url(each))
+    for node in (one, other):
+        create_tables(url(node))
     start_both(one, other)
 
     add_user(url(one), "alice", "example.com", "example.com", "secret")

@@ -112,6 +112,6 @@ def test_filter_matches_exactly_the_offending_addresses(make_server, log_format,
     for name, prefix in PREFIXES.items():
         copy = server.directory / "as-read.log"
         copy.write_bytes(b"".join(prefix.format(**now).encode() + line for line in lines))
-        matches = [each.split() for each in fail2ban_regex(copy, "<ip> <time>")]
+        matches = [line.split() for line in fail2ban_regex(copy, "<ip> <time>")]
         assert sorted(address for address, _ in matches) == sorted(offenders), name
         assert all(float(when) >= started - 1 for _, when in matches), name

@@ -72,8 +72,8 @@ def agent(server: Server, tmp_path: Path) -> Iterator[Agent]:
 def test_meta_data_lists_actions_and_parameters():
     stdout = subprocess.run([AGENT, "meta-data"], capture_output=True, check=True).stdout
     root = ElementTree.fromstring(stdout)
-    assert {each.get("name") for each in root.iter("action")} >= {"start", "stop", "monitor"}
-    assert {each.get("name") for each in root.iter("parameter")} == {
+    assert {element.get("name") for element in root.iter("action")} >= {"start", "stop", "monitor"}
+    assert {element.get("name") for element in root.iter("parameter")} == {
         "binary",
         "config",
         "user",

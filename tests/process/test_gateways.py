@@ -68,7 +68,7 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
     assert (packet.start_line, packet.target) == ("SIP/2.0 200 OK", f"sip:{good.address}")
 
     def gateways() -> dict[str, dict[str, object]]:
-        return {each["name"]: each for each in server.ctl("gateway_list")["Gateways"]}
+        return {gateway["name"]: gateway for gateway in server.ctl("gateway_list")["Gateways"]}
 
     wait_for(lambda: not gateways()["silent"]["up"] and not gateways()["busy"]["up"])
     assert call(server).status == 200
@@ -109,14 +109,14 @@ def change(server: Server, *statements: str) -> None:
 
 
 def test_opensips_tables_route_calls(make_server, carriers):
-    cheap, dear = carriers(), carriers()
+    cheap, expensive = carriers(), carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
     create_tables(f"sqlite:///{server.directory}/routes.db")
     gateway = "INSERT INTO dr_gateways (gwid, address) VALUES ('{}', '{}')"
     change(
         server,
         gateway.format("cheap", cheap.address),
-        gateway.format("dear", dear.address),
+        gateway.format("dear", expensive.address),
         "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('saver', 'cheap')",
         "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '1', '#saver,dear')",
     )
@@ -125,7 +125,7 @@ def test_opensips_tables_route_calls(make_server, carriers):
     assert call(server).target == f"sip:{cheap.address}"
 
     assert server.ctl("dr_carrier_status", carrier_id="saver", status="0") == "OK"
-    assert call(server).target == f"sip:{dear.address}"
+    assert call(server).target == f"sip:{expensive.address}"
     server.stop()
     server.start()
     wait_for(lambda: server.ctl("dr_carrier_status") == {"Carriers": [SAVER | {"Enabled": "no"}]})
@@ -166,7 +166,7 @@ def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
 
     def loads() -> list[tuple[str, int, int]]:
         resources = server.ctl("lb_list")["Destinations"][0]["Resources"]
-        return [(each["name"], each["load"], each["max"]) for each in resources]
+        return [(resource["name"], resource["load"], resource["max"]) for resource in resources]
 
     assert loads() == [("pstn", 0, 1), ("conf", 2, 2)]
     assert server.ctl("lb_resize", destination_id="1", res_name="conf", new_capacity=3) == "OK"

@@ -35,11 +35,11 @@ def frozen(*pids: int) -> Iterator[None]:
 def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
     server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60"), "sip").start()
     wait_for_health(server, HealthStatus.SERVING, "serving")
-    worker, everybody = server.workers()[1], [server.pid, *server.children().values()]
+    worker, all_pids = server.workers()[1], [server.pid, *server.children().values()]
     with frozen(worker):
         wait_for_health(server, HealthStatus.NOT_SERVING, "no heartbeat from udp worker 2")
     wait_for_health(server, HealthStatus.SERVING, "serving")
-    with frozen(*everybody):
+    with frozen(*all_pids):
         wait_for_health(server, HealthStatus.NOT_SERVING, "no heartbeat from any process")
         started_at = time.monotonic()
         with pytest.raises(ServerNotResponding, match="the server is frozen") as refused:

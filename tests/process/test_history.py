@@ -17,7 +17,7 @@ ROLES = ("timekeeper", "control", "udp worker 1")
 def history_of(server: Server, subject: str) -> list[str]:
     """Return the history texts for a name, or [] while the control process is restarting."""
     with suppress(SipherdError):
-        return [each["event"] for each in server.ctl("history", subject)["events"]]
+        return [event["event"] for event in server.ctl("history", subject)["events"]]
     return []
 
 

@@ -178,7 +178,7 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
     partner = {1: 2, 2: 1, 3: 4, 4: 3}
     nodes = {}
     for number in partner:
-        others = ", ".join(pair.url(each) for each in partner if each != number)
+        others = ", ".join(pair.url(peer) for peer in partner if peer != number)
         more = SITES.replace("PEERS", others) + DIALOGS
         nodes[number] = pair.node(number, pair.url(partner[number]), more)
         text = nodes[number].config_path.read_text()

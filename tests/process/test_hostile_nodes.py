@@ -60,7 +60,7 @@ def test_malicious_peer_changes_no_state(pair):
     wait_for(lambda: status(other)["records"] == 1 and are_equal(one, other))
     before, pid = status(one)["digest"], one.children()["clusterer"]
     forger = Forger(pair.port)
-    chance = random.Random(5)
+    rng = random.Random(5)
     beat = ClusterHeartbeat(
         0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)
     ).encode()
@@ -68,15 +68,17 @@ def test_malicious_peer_changes_no_state(pair):
     hello = Hello(1, 0, 0, 0, (1, 3)).encode()
     seen = [good, forger.send_frame(FrameKind.HELLO, hello)]
     for kind in range(256):
-        forger.send_frame(kind, chance.randbytes(chance.choice((0, 1, 8, 40, 400, 5_000))))
+        forger.send_frame(kind, rng.randbytes(rng.choice((0, 1, 8, 40, 400, 5_000))))
     for _ in range(500):
-        data = bytearray(chance.choice(seen))
-        for _ in range(chance.choice((1, 1, 2, 8))):
-            data[chance.randrange(len(data))] = chance.randrange(256)
+        data = bytearray(rng.choice(seen))
+        for _ in range(rng.choice((1, 1, 2, 8))):
+            data[rng.randrange(len(data))] = rng.randrange(256)
         forger.send(bytes(data))
     for length in (2**32 - 1, 2**31, 65_536):
         forger.send_frame(FrameKind.DATA, struct.pack("<QI", 0, length))  # claims this many records
-        forger.send_frame(FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length))
+        forger.send_frame(
+            FrameKind.DATA, struct.pack("<QIIBBHI", 0, 1, length, 1, 0, 65_535, length)
+        )
         forger.send_frame(FrameKind.SNAPSHOT_REQUEST, struct.pack("<QH", 1, 4_096) + bytes(8))
     forger.send_frame(FrameKind.HEARTBEAT, beat, epoch=2_000)
 

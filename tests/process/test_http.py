@@ -98,10 +98,10 @@ def basic_auth_header(password: str) -> dict[str, str]:
 
 
 def test_password_guesser_is_logged_and_delays_only_itself(make):
-    asked = HttpControlClient(make, 'username = "noc"\npassword = "night"\n')
+    control = HttpControlClient(make, 'username = "noc"\npassword = "night"\n')
 
     def begin(source: str, password: str) -> socket.socket:
-        client = socket.create_connection(("127.0.0.1", asked.port), WAIT_TIMEOUT_S, (source, 0))
+        client = socket.create_connection(("127.0.0.1", control.port), WAIT_TIMEOUT_S, (source, 0))
         head = f"GET / HTTP/1.1\r\nAuthorization: {basic_auth_header(password)['Authorization']}\r\n\r\n"
         client.sendall(head.encode())
         return client
@@ -111,8 +111,10 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
             opened.enter_context(begin("127.0.0.2", str(n)))
             for n in range(MAX_AUTH_DELAYS_PER_SOURCE)
         ]
-        wait_for(lambda: asked.server.log.count("login refused") == MAX_AUTH_DELAYS_PER_SOURCE)
-        assert 'login refused source=127.0.0.2 user=noc reason="wrong password"' in asked.server.log
+        wait_for(lambda: control.server.log.count("login refused") == MAX_AUTH_DELAYS_PER_SOURCE)
+        assert (
+            'login refused source=127.0.0.2 user=noc reason="wrong password"' in control.server.log
+        )
         late = opened.enter_context(begin("127.0.0.2", "night"))
         assert late.recv(100).startswith(b"HTTP/1.1 429 "), (
             "even the right password is rejected during the delay"
@@ -126,8 +128,8 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
 
 
 def test_body_with_too_many_chunks_gets_413(make):
-    asked = HttpControlClient(make)
-    with socket.create_connection(("127.0.0.1", asked.port), WAIT_TIMEOUT_S) as client:
+    control = HttpControlClient(make)
+    with socket.create_connection(("127.0.0.1", control.port), WAIT_TIMEOUT_S) as client:
         client.sendall(b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
         client.sendall(b"1\r\n \r\n" * (MAX_BODY_CHUNKS + 1))
         assert client.recv(100).startswith(b"HTTP/1.1 413 ")
@@ -168,7 +170,7 @@ PANEL_INSERTS = (
 def states(client: HttpControlClient) -> list[str]:
     """Return the destination states that the dispatcher page shows."""
     partitions = client.rpc("ds_list", params={"partition": "default"})["result"]["PARTITIONS"][0]
-    return [each["state"] for each in partitions["SETS"][0]["Destinations"]]
+    return [destination["state"] for destination in partitions["SETS"][0]["Destinations"]]
 
 
 def test_opensips_cp_pages_control_gateways(make, tmp_path):
@@ -195,7 +197,9 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
     press("lb_status", destination_id="1", new_status="0")
     (balanced,) = client.rpc("lb_list")["result"]["Destinations"]
     assert (balanced["id"], balanced["enabled"]) == (1, "no")
-    assert [(each["name"], each["max"], each["load"]) for each in balanced["Resources"]] == [
+    assert [
+        (resource["name"], resource["max"], resource["load"]) for resource in balanced["Resources"]
+    ] == [
         ("pstn", 30, 0),
         ("voicemail", 10, 0),
     ]
@@ -203,7 +207,7 @@ def test_opensips_cp_pages_control_gateways(make, tmp_path):
     press("dr_reload")
     press("dr_gw_status", gw_id="cheap", status="0")
     gateways = client.rpc("dr_gw_status")["result"]["Gateways"]
-    assert {each["ID"]: each["State"] for each in gateways}["cheap"] == "Disabled MI"
+    assert {gateway["ID"]: gateway["State"] for gateway in gateways}["cheap"] == "Disabled MI"
     press("dr_carrier_status", carrier_id="saver", status="0")
     assert client.rpc("dr_carrier_status")["result"] == {
         "Carriers": [{"ID": "saver", "Enabled": "no"}]
@@ -462,7 +466,7 @@ class MetricsClient:
         head, _, body = self.send_raw(GET).partition(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 200 OK\r\n"), head
         lines = [line for line in body.decode().splitlines() if not line.startswith("#")]
-        return {name: float(value) for name, _, value in (one.rpartition(" ") for one in lines)}
+        return {name: float(value) for name, _, value in (line.rpartition(" ") for line in lines)}
 
 
 @pytest.fixture
@@ -560,7 +564,7 @@ def test_status_page_shows_ladder_diagram_of_traced_call(make_server):
 
         def ladder() -> bool:
             page = client.http_request("GET", path, None)[1].decode()
-            return all(f"<summary>{each}<" in page for each in ("INVITE →", "← 200 OK", "ACK →"))
+            return all(f"<summary>{label}<" in page for label in ("INVITE →", "← 200 OK", "ACK →"))
 
         wait_for(ladder)
         assert caller.address in client.http_request("GET", path, None)[1].decode()

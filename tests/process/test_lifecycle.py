@@ -324,11 +324,11 @@ def test_spinning_worker_dumps_its_stack(make_server):
 def test_resumed_supervisor_does_not_report_hangs(make_server):
     server = make_server(SHORT_TIMEOUT_SETTINGS).start()
     before = server.workers()
-    everybody = [*server.children().values(), server.pid]
-    for pid in everybody:
+    all_pids = [*server.children().values(), server.pid]
+    for pid in all_pids:
         os.kill(pid, signal.SIGSTOP)
     select.poll().poll(1_500)
-    for pid in reversed(everybody):
+    for pid in reversed(all_pids):
         os.kill(pid, signal.SIGCONT)
     select.poll().poll(700)
     assert server.workers() == before

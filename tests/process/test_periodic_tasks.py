@@ -41,8 +41,8 @@ def test_periodic_task_runs_on_one_worker_and_survives_crash(make_server):
 def test_tagged_task_runs_only_on_active_node(pair):
     more = 'insecure = true\n[tables.runs]\n[routing]\nscript = "policy.py"\n'
     nodes = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
-    for each in nodes:
-        (each.config_path.parent / "policy.py").write_text(POLICY)
+    for node in nodes:
+        (node.config_path.parent / "policy.py").write_text(POLICY)
     one, other = start_both(*nodes)
     for active, backup in ((one, other), (other, one)):
         active.ctl("clusterer_shtag_set_active", "vip/1")

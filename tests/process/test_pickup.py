@@ -42,10 +42,10 @@ def test_external_call_is_picked_up_across_workers(make_server, tmp_path):
             own = carol.invite("*8bob")
             carol.send(own)
             carol.expect(180, "INVITE")
-            taken = carol.expect(method="INVITE")
-            assert taken.get("Call-ID") == ringing.get("Call-ID")
-            assert taken.get("Replaces").partition(";")[0] in own
-            carol.respond(taken, 200, "OK", body=SDP)
+            pickup_invite = carol.expect(method="INVITE")
+            assert pickup_invite.get("Call-ID") == ringing.get("Call-ID")
+            assert pickup_invite.get("Replaces").partition(";")[0] in own
+            carol.respond(pickup_invite, 200, "OK", body=SDP)
             carrier.acknowledge(invite)
             carol.expect(method="ACK")
             carol.cancel(own)

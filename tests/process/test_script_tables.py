@@ -35,8 +35,8 @@ async def on_request(request):
 @pytest.fixture
 def nodes(pair):
     servers = pair.node(1, pair.url(2), TABLES), pair.node(2, pair.url(1), TABLES)
-    for each in servers:
-        (each.config_path.parent / "policy.py").write_text(POLICY)
+    for server in servers:
+        (server.config_path.parent / "policy.py").write_text(POLICY)
     return start_both(*servers)
 
 

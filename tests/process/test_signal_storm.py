@@ -32,17 +32,17 @@ ENDS_WITHIN_S = 30.0
 pytestmark = pytest.mark.compiled
 
 
-def send_random_signal(server: Server, chance: random.Random) -> None:
+def send_random_signal(server: Server, rng: random.Random) -> None:
     """Send a random signal to the supervisor or to one of its children."""
-    if chance.random() < 0.8:
-        server.signal(chance.choice(SUPERVISOR_SIGNALS))
+    if rng.random() < 0.8:
+        server.signal(rng.choice(SUPERVISOR_SIGNALS))
         return
     children = [int(pid) for pid in children_of(server).split()]
     if children:
-        child, blow = chance.choice(children), chance.choice(CHILD_SIGNALS)
+        child, signal_number = rng.choice(children), rng.choice(CHILD_SIGNALS)
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-            if blow != signal.SIGSTOP or has_hang_detection(child):
-                os.kill(child, blow)
+            if signal_number != signal.SIGSTOP or has_hang_detection(child):
+                os.kill(child, signal_number)
 
 
 def has_hang_detection(child: int) -> bool:
@@ -83,12 +83,12 @@ def is_healthy(server: Server, phone: OptionsPhone, name: str) -> bool:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_server_survives_random_signals_without_losing_bindings(make_server, seed):
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     server = make_server(SHORT_TIMEOUT_SETTINGS, "sip").start()
     confirmed: set[str] = set()
     with OptionsPhone(server) as phone:
         for step in range(STEPS):
-            send_random_signal(server, chance)
+            send_random_signal(server, rng)
             user = f"u{step}"
             if any(
                 phone.try_register(user, timeout=0.2, domain=SERVER_DOMAIN) == 200 for _ in range(5)
@@ -99,16 +99,16 @@ def test_server_survives_random_signals_without_losing_bindings(make_server, see
         wait_for(lambda: is_healthy(server, phone, f"after{time.monotonic_ns()}"), 90)
         wait_for(lambda: confirmed <= registered(server), 30)
         for _ in range(10):
-            send_random_signal(server, chance)
+            send_random_signal(server, rng)
         server.signal(signal.SIGTERM)
         for _ in range(3):
-            send_signals_randomly(server, chance)
+            send_signals_randomly(server, rng)
     assert server.wait(ENDS_WITHIN_S) == 0
     assert not check_table_file(str(server.runtime_dir / "location.table")).errors
     server.start()
     assert confirmed <= registered(server)
 
 
-def send_signals_randomly(server: Server, chance: random.Random) -> None:
+def send_signals_randomly(server: Server, rng: random.Random) -> None:
     with contextlib.suppress(ProcessLookupError):
-        server.signal(chance.choice(SUPERVISOR_SIGNALS))
+        server.signal(rng.choice(SUPERVISOR_SIGNALS))

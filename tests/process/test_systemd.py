@@ -46,7 +46,7 @@ class Manager:
                 self.stored_fds.setdefault(name, []).extend(fds)
 
     def has_received(self, notification: str) -> bool:
-        return any(notification in each for each in self.listen())
+        return any(notification in message for message in self.listen())
 
     def close(self) -> None:
         self.socket.close()

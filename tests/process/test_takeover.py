@@ -129,9 +129,9 @@ def test_pings_byes_and_cdrs_follow_the_active_tag(two, parties, tmp_path):
     parties.respond_for(0.2)  # requests that were already in flight
     moved = len(parties.received)
     parties.respond_until(lambda: len(cdr_dialog_ids(tmp_path)[2]) == 1)
-    askers = [port for method, port in parties.received[moved:] if method == "OPTIONS"]
-    assert askers.count(one.port) <= 2, "only the pings that were due when it lost the tag"
-    assert other.port in askers
+    sender_ports = [port for method, port in parties.received[moved:] if method == "OPTIONS"]
+    assert sender_ports.count(one.port) <= 2, "only the pings that were due when it lost the tag"
+    assert other.port in sender_ports
     assert parties.sender_ports("BYE") == {other.port}
     activate(one, other)
     parties.respond_for(2 * PING_S)

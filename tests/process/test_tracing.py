@@ -47,15 +47,16 @@ class TracedServer:
     def ladder(self, copies: list[CapturedMessage], method: str) -> list[str]:
         """Return one method's messages as ladder lines, without 100 Trying or retransmissions."""
         lines = []
-        first = {(each.direction, each.message): each for each in reversed(copies)}
-        for each in sorted(first.values(), key=lambda one: one.timestamp):
-            if each.line == "SIP/2.0 100 Trying":
+        first = {(message.direction, message.message): message for message in reversed(copies)}
+        for message in sorted(first.values(), key=lambda one: one.timestamp):
+            if message.line == "SIP/2.0 100 Trying":
                 continue
-            if f" {method}\r\n".encode() in each.message:
+            if f" {method}\r\n".encode() in message.message:
                 ends = [
-                    self.names[int(end.rpartition(":")[2])] for end in each.direction.split(" -> ")
+                    self.names[int(end.rpartition(":")[2])]
+                    for end in message.direction.split(" -> ")
                 ]
-                start_line = each.line.partition(" sip:")[0].removeprefix("SIP/2.0 ")
+                start_line = message.line.partition(" sip:")[0].removeprefix("SIP/2.0 ")
                 lines.append(f"{ends[0]} -> {ends[1]}: {start_line}")
         return lines
 
@@ -129,7 +130,7 @@ def test_unreachable_collector_does_not_block_server(
         file.write(f'[trace]\nhep = "udp:127.0.0.1:{free_port()}"\n')
     traced.server.signal(signal.SIGHUP)
     wait_for(lambda: " reloaded " in traced.server.log)
-    wait_for(lambda: len({each["Edition"] for each in ctl("ps")["Processes"]}) == 1)
+    wait_for(lambda: len({process["Edition"] for process in ctl("ps")["Processes"]}) == 1)
     assert ctl("trace")["global"] == "on"
     with traced.phone("alice") as alice:
 
@@ -139,7 +140,7 @@ def test_unreachable_collector_does_not_block_server(
 
         wait_for(lost)
     assert ctl("trace", mode="off") == "OK"
-    assert [each["state"] for each in ctl("trace")["trace destinations"]] == ["off"]
+    assert [trace["state"] for trace in ctl("trace")["trace destinations"]] == ["off"]
 
 
 @pytest.mark.skipif(not shutil.which("opensips-cli"), reason="PyPI's opensipscli is missing")

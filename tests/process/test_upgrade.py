@@ -121,7 +121,7 @@ def test_reload_does_not_wait_for_old_streams_process(make_server, programs):
     server.signal(signal.SIGHUP)
     wait_for(lambda: " older process keeps its settings what=streams" in server.log, WAIT_TIMEOUT_S)
     assert " reloaded edition=3 changed=log.level" in server.log
-    editions = {each["Type"]: each["Edition"] for each in server.ctl("ps")["Processes"]}
+    editions = {process["Type"]: process["Edition"] for process in server.ctl("ps")["Processes"]}
     assert (editions["supervisor"], editions["streams"]) == (3, 1)
     assert 0 not in editions.values()  # including workers that are still draining
     assert server.stop() == 0

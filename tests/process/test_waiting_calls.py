@@ -71,10 +71,10 @@ class Peers:
         self.phone.settimeout(0.05)
         while True:
             data, source = self.names.recvfrom(4_096)
-            asked = dns.message.from_wire(data)
-            response = dns.message.make_response(asked)
+            dns_query = dns.message.from_wire(data)
+            response = dns.message.make_response(dns_query)
             response.flags |= dns.flags.RA
-            (query,) = asked.question
+            (query,) = dns_query.question
             if query.rdtype == dns.rdatatype.A:
                 response.answer.append(dns.rrset.from_text(query.name, 60, "IN", "A", "127.0.0.1"))
             self.names.sendto(response.to_wire(), source)

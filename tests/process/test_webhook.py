@@ -108,13 +108,13 @@ def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
         wait_for(lambda: statistic(server, "waiting") == 7)
         events = receive()
         kill(server, "lookups")  # resets the retry backoff
-        wait_for(lambda: len({each["id"] for each in events}) == 7)
-    assert [each["number"] for each in events] == [1, 2, 3, 4, 5, 6, 7]
-    assert sorted(each["type"] for each in events) == [
+        wait_for(lambda: len({event["id"] for event in events}) == 7)
+    assert [event["number"] for event in events] == [1, 2, 3, 4, 5, 6, 7]
+    assert sorted(event["type"] for event in events) == [
         *("call_ended", "call_failed", "call_started"),
         *("registered", "registered", "registered", "unregistered"),
     ]
-    data_by_type = {each["type"]: each["data"] for each in events}
+    data_by_type = {event["type"]: event["data"] for event in events}
     assert data_by_type["unregistered"]["aor"] == "carol@example.com"
     assert data_by_type["call_started"]["did"] == data_by_type["call_ended"]["did"]
     assert (

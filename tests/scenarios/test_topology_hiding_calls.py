@@ -311,8 +311,8 @@ def test_cancel_after_worker_crash_stays_hidden(options: str, tmp_path: Path) ->
     bob = call.flow.phones["bob"]
     assert bob.last("ACK").branch == bob.last("INVITE").branch
     if "dialogs" in options:
-        sent = [bob.last(each) for each in ("INVITE", "CANCEL", "ACK")]
-        assert len({(each.call_id, each.from_tag, each.cseq) for each in sent}) == 1
+        sent = [bob.last(method) for method in ("INVITE", "CANCEL", "ACK")]
+        assert len({(message.call_id, message.from_tag, message.cseq) for message in sent}) == 1
 
 
 @pytest.mark.parametrize("policy", ["hide_topology", "hide_call_id", "b2bua"])
@@ -473,8 +473,14 @@ def test_each_leg_has_its_own_cseq_space(before: tuple[str, ...], tmp_path: Path
                 f"dialog {sender} INFO cseq={first_cseq + offset}", f"reply {receiver} 200 INFO"
             )
             assert phones[sender].received[-1].cseq == first_cseq + offset
-    assert [one.cseq for one in phones["bob"].received if one.is_request] == [1, 1, 2, 3, 4]
-    assert [one.cseq for one in phones["alice"].received if one.is_request] == [1, 2, 3]
+    assert [message.cseq for message in phones["bob"].received if message.is_request] == [
+        1,
+        1,
+        2,
+        3,
+        4,
+    ]
+    assert [message.cseq for message in phones["alice"].received if message.is_request] == [1, 2, 3]
 
 
 def test_session_timer_headers_are_not_forwarded(tmp_path: Path) -> None:

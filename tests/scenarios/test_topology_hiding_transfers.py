@@ -38,7 +38,10 @@ def assert_cseqs_increase(flow: Flow) -> None:
             if message.is_request and message.method != "ACK":
                 assert message.cseq > last.get(message.call_id, 0), (phone.name, message)
                 last[message.call_id] = message.cseq
-        calls = {(one.call_id, *sorted((one.from_tag, one.to_tag))) for one in phone.received}
+        calls = {
+            (message.call_id, *sorted((message.from_tag, message.to_tag)))
+            for message in phone.received
+        }
         calls = {call for call in calls if call[1]}
         assert len(calls) == len({call_id for call_id, *_ in calls}), "one dialog per Call-ID"
 
@@ -287,7 +290,7 @@ def test_replaces_for_third_party_dialog_is_forwarded(tmp_path: Path, policy: st
     flow.run([f"world policy={policy} dialogs=100", *SET_UP, "registered dave 192.0.2.4:5060"])
     flow.run(["invite dave carol call_id=y", "reply carol 200", "ack dave"])
     dave, carol = flow.phones["dave"], flow.phones["carol"]
-    own, other = (each.partition(";tag=")[2] for each in (dave.local, dave.remote))
+    own, other = (party.partition(";tag=")[2] for party in (dave.local, dave.remote))
     refer_to = f"<{dave.peer}?Replaces=y%3Bto-tag%3D{other}%3Bfrom-tag%3D{own}>"
     expected = f"{carol.call_id};to-tag=carol;from-tag={carol.remote.partition(';tag=')[2]}"
     expect(flow, (f'dialog bob REFER headers="Refer-To: {refer_to}"', "carol <- INVITE"))

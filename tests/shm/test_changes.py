@@ -147,7 +147,7 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
 def test_only_unpublished_claims_can_be_skipped(ring):
     first = ring.arena.fetch_add_u64(4096, 1)  # simulate a writer that stopped after its claim
     second = ring.append_change(TABLE, b"k") - 1
-    assert [ring.skip_unpublished_entry(each) for each in (first, first, second)] == [
+    assert [ring.skip_unpublished_entry(position) for position in (first, first, second)] == [
         True,
         False,
         False,

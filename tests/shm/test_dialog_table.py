@@ -28,7 +28,7 @@ def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
     numbers, entries = zip(*map(struct.Struct("<II").unpack_from, opensips_ids), strict=True)
     assert (len({*numbers}), max(numbers) >> 31) == (len(dids), 0)
     assert {*entries} == {1 << 31 | opensips_hash(b"c1@x") % 4_096}
-    assert [each[8:] for each in opensips_ids] == [did[8:] for did in dids]
+    assert [opensips_id[8:] for opensips_id in opensips_ids] == [did[8:] for did in dids]
     assert (
         shared_dialog_id(opensips_ids[0], 0xFFFF_FFFF) == b"\xff\xff\xff\x7f" + opensips_ids[0][4:]
     )

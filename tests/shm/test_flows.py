@@ -41,7 +41,7 @@ def test_connection_lifecycle():
             Flow(next_flow, 2_000, is_bound, 2, 3, False, SENDER),
         ]
     table.mark_half_closed(slot)
-    assert [flows.accepts_responses(each) for each in (number, next_flow)] == [False, True]
+    assert [flows.accepts_responses(flow_id) for flow_id in (number, next_flow)] == [False, True]
 
 
 def test_restarted_process_has_no_connections():

@@ -124,7 +124,10 @@ def test_wrapping_event_evicts_all_events_it_overlaps():
             bytes([number]) * (ring.size // 64 * 8 * eighths - EVENT_HEADER_BYTES), 0, 0, 0, 0
         )
     third = ring.oldest_position()
-    assert [set(ring.read_body(each)) for each in (third, ring.next_position(third))] == [{2}, {3}]
+    assert [set(ring.read_body(position)) for position in (third, ring.next_position(third))] == [
+        {2},
+        {3},
+    ]
 
 
 def test_repeated_event_is_counted_in_the_first_entry():
@@ -135,7 +138,7 @@ def test_repeated_event_is_counted_in_the_first_entry():
         assert history.add(again) == (number in (0, 480))
         history.add(call(number, ALICE, b"%d@x" % number) if number % 99 == 0 else again)
     match = history.search(ALICE, 99)
-    assert [each.last_occurrence_ms for each in match] == sorted(
+    assert [entry.last_occurrence_ms for entry in match] == sorted(
         (e.last_occurrence_ms for e in match), reverse=True
     )
     first = min(match, key=lambda event: event.at_ms)
@@ -182,10 +185,10 @@ def test_event_chains_find_events_by_category():
         if thread == EventCategory.NONE:
             assert history_events == []
             continue
-        moments = [each.at_ms for each in history_events]
-        assert moments == list(range(NOON + 19_999_000, moments[-1] - 1, -1_000))
-        assert since <= moments[-1] <= since + 1_000
-        assert {each.category for each in history_events} == {thread}
+        times = [entry.at_ms for entry in history_events]
+        assert times == list(range(NOON + 19_999_000, times[-1] - 1, -1_000))
+        assert since <= times[-1] <= since + 1_000
+        assert {entry.category for entry in history_events} == {thread}
         assert history_events[0]._replace(**fields) == history_events[0]
 
 
@@ -259,7 +262,7 @@ def test_truncated_fields_are_still_found_and_deduplicated():
     history = History.create(None, MIN_FILE_BYTES)
     long = call(1, call_id=b"c" * 130 + b"@x", code=403, phrase=b"p" * 130)
     again = long._replace(at_ms=NOON + 3_000, call_id=b"another@x")
-    assert [history.add(each) for each in (long, long, again)] == [True, False, True]
+    assert [history.add(item) for item in (long, long, again)] == [True, False, True]
     assert [event.occurrences for event in history.search(ALICE, 9)] == [2]
     assert [event.occurrences for event in history.search(long.call_id, 9)] == [1]
     assert long.matches_search(long.call_id), "a call in progress matches too"
@@ -305,9 +308,9 @@ def test_bindings_expiring_in_the_same_second_are_separate_events():
     desk = HistoryEvent(EventKind.EXPIRED, NOON, ALICE, source=b"192.0.2.1:5060", phrase=b"desk")
     other_host = desk._replace(source=b"192.0.2.2:5060")
     other_port = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
-    assert [history.add(each) for each in (desk, other_host, other_port)] == [True] * 3
-    for each in (desk, other_host, other_port):
-        assert not history.add(each._replace(node=2)), (
+    assert [history.add(binding) for binding in (desk, other_host, other_port)] == [True] * 3
+    for binding in (desk, other_host, other_port):
+        assert not history.add(binding._replace(node=2)), (
             "the same event from another node is a duplicate"
         )
     assert [*history.events()] == [desk, other_host, other_port]

@@ -170,13 +170,13 @@ STEP_MS = 5
 
 
 def offer(
-    pipes: RateLimitTable, algorithm: int, load: int, file: Path, orders: int, result_fd: int
+    pipes: RateLimitTable, algorithm: int, load: int, file: Path, commands: int, result_fd: int
 ) -> None:
     """Offer one worker's share of `load` times the limit evenly; log the admission times."""
     with file.open("wb", buffering=0) as log:
         sent = 0
         for now in range(0, RUN_MS, STEP_MS):
-            os.read(orders, 1)
+            os.read(commands, 1)
             due = now * LIMIT * load // (WORKERS * WINDOW_MS)
             while sent < due:
                 sent += 1
@@ -198,19 +198,19 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     """
     pipes = RateLimitTable.create(None, 8, FAST_TIMING, seed=7)
     files = [tmp_path / str(number) for number in range(WORKERS)]
-    orders, result_pipe = [os.pipe() for _ in files], os.pipe()
+    commands, result_pipe = [os.pipe() for _ in files], os.pipe()
     workers = [
         spawn(
-            lambda file=file, orders=read: offer(
-                pipes, algorithm, load, file, orders, result_pipe[1]
+            lambda file=file, commands=read: offer(
+                pipes, algorithm, load, file, commands, result_pipe[1]
             )
         )
-        for file, (read, _) in zip(files, orders, strict=True)
+        for file, (read, _) in zip(files, commands, strict=True)
     ]
     running = set(range(WORKERS))
     for now in range(0, RUN_MS, STEP_MS):
         for number in running:
-            os.write(orders[number][1], b".")
+            os.write(commands[number][1], b".")
         if now == RUN_MS // 2:
             os.kill(workers[0], signal.SIGKILL)
             assert wait(workers[0]) == -signal.SIGKILL
@@ -219,7 +219,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
         while not running <= done:
             done.update(map(int, os.read(result_pipe[0], 100).decode()))
     assert [wait(pid) for pid in workers[1:]] == [0, 0, 0]
-    for descriptor in (*result_pipe, *(each for pair in orders for each in pair)):
+    for descriptor in (*result_pipe, *(each for pair in commands for each in pair)):
         os.close(descriptor)
     admitted = [
         admitted_at
@@ -230,7 +230,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
     counts = Counter(admitted_at // step for admitted_at in admitted)
     steps = WINDOW_MS // step
     for first in range(-steps, RUN_MS // step + 1):
-        window = sum(counts[each] for each in range(first, first + steps))
+        window = sum(counts[step] for step in range(first, first + steps))
         assert window <= LIMIT, (first, counts)
     share = 0.6 if load == 1 else 0.75  # the killed worker never offered an eighth of the load
     assert len(admitted) >= LIMIT * RUN_MS // WINDOW_MS * share

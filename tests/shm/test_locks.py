@@ -97,10 +97,10 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
     def hold(stripes: list[int], lists: list[tuple[int, int]]) -> None:
         for stripe in stripes:
             table.lock_stripe(stripe)
-        for each in lists:
-            slabs.lock_free_list(*each)
+        for free_list in lists:
+            slabs.lock_free_list(*free_list)
             # its first slot
-            table.arena.put_u32(slabs.free_list_lock_offset(*each) + layout.LOCK_BYTES, 0)
+            table.arena.put_u32(slabs.free_list_lock_offset(*free_list) + layout.LOCK_BYTES, 0)
 
     assert table.commit(*colliding_keys(table, 1, 4), 0, b"v", 1, 1)  # gives list 0 a page
     assert run(lambda: hold([0, table.lock_stripe_mask], [(0, 0), last])) == 0

@@ -184,10 +184,10 @@ CRASH_CASES: dict[str, tuple[list[int], int]] = {
 }
 
 
-@pytest.mark.parametrize("story", CRASH_CASES)
+@pytest.mark.parametrize("case", CRASH_CASES)
 @pytest.mark.parametrize("crowded", [False, True])
-def test_crash_never_allows_a_replay(story, crowded):
-    before, last = CRASH_CASES[story]
+def test_crash_never_allows_a_replay(case, crowded):
+    before, last = CRASH_CASES[case]
     for kill in crash_points(3):
         table = new_table(1)
         for other in range(SLOTS_PER_BUCKET if crowded else 0):

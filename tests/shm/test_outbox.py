@@ -22,7 +22,7 @@ def numbers(outbox: EventOutbox, limit: int = 100_000) -> list[int]:
 
 def test_events_stay_queued_in_order_until_accepted():
     outbox = EventOutbox.create(None, MIN_FILE_BYTES)
-    assert [add(outbox, each) for each in (55, 68, 55, 9)] == [True, True, False, True]
+    assert [add(outbox, number) for number in (55, 68, 55, 9)] == [True, True, False, True]
     assert bucket_for_name(b"%032x" % 55) == bucket_for_name(b"%032x" % 68)
     assert [(event.sequence_number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
         (1, 55),

@@ -38,11 +38,11 @@ def make(capacity: int = 8, timing: PipeTiming = TIMING) -> RateLimitTable:
 
 
 def times(steps: list[int]) -> list[int]:
-    now, moments = START, []
+    now, check_times = START, []
     for step in steps:
         now += step
-        moments.append(now)
-    return moments
+        check_times.append(now)
+    return check_times
 
 
 @given(STEPS, st.integers(0, 12))

@@ -176,11 +176,11 @@ def test_counters_continue_in_an_extension_file():
 
 def test_first_timed_run_is_due_regardless_of_uptime():
     runs = PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 3)
-    began = []
+    results = []
     for now_ms in (5_000, 64_999, 65_000):
-        began.append(runs.try_begin_run(b"work", 60_000, now_ms, lambda row: True))
+        results.append(runs.try_begin_run(b"work", 60_000, now_ms, lambda row: True))
         runs.end_run(b"work")
-    assert began == [True, False, True]
+    assert results == [True, False, True]
 
 
 def test_least_recently_used_gateway_row_is_reused():

@@ -190,10 +190,10 @@ def names_by_slot(
     names: Iterable[bytes], hash_of: Callable[[bytes], int], slot_count: int
 ) -> list[bytes]:
     """Return a name for each slot but the last, and one that probes from the first to the last."""
-    wanting = [[] for _ in range(slot_count)]
+    names_per_slot = [[] for _ in range(slot_count)]
     for name in names:
-        wanting[hash_of(name) % slot_count].append(name)
-    return [*(each[0] for each in wanting[:-1]), wanting[0][1]]
+        names_per_slot[hash_of(name) % slot_count].append(name)
+    return [*(names[0] for names in names_per_slot[:-1]), names_per_slot[0][1]]
 
 
 def test_every_group_slot_is_usable_and_swept():

@@ -72,6 +72,6 @@ def test_crash_while_publishing_leaves_the_old_or_the_new_list():
         assert page.read_rows(0) in ((1, OLD), (2, NEW))
         for rows in (OLD, NEW):  # the lock has been repaired
             page.publish_rows(0, rows)
-            found = page.read_rows(0)
-            assert found is not None
-            assert found[1] == rows
+            stored = page.read_rows(0)
+            assert stored is not None
+            assert stored[1] == rows

@@ -107,7 +107,7 @@ def test_full_set_evicts_the_least_active_source():
     sources.ban(banned, START + 60_000)
     # A source from an earlier time unit is evicted first, at no loss; then always the least active.
     assert sources.count_datagram(others[0], START) == SOURCE_ALLOWED
-    assert [sources.count_datagram(each, START) for each in others[1:]] == [
+    assert [sources.count_datagram(source, START) for source in others[1:]] == [
         EVICTED_OTHER_SOURCE
     ] * 7
     assert sources.count_datagram(banned, START) == SOURCE_BANNED

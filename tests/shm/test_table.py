@@ -29,16 +29,18 @@ BOOT = b"5f0c7a5e-3d52-4c8c-9a3e-0c7d1e2f3a4b"
 
 def test_record_insert_update_and_delete(table):
     """The cycle repeats; a reused slot gets a new stamp each time."""
-    commit_stamp, stamps = 0, set()
+    commit_stamp, commit_stamps = 0, set()
     for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 300:
         assert table.commit(b"alice", commit_stamp, payload, expires_at, units)
         stored, commit_stamp = table.read_with_commit_stamp(b"alice")
         assert (stored, table.expires_at(b"alice")) == (payload, expires_at)
         assert (table.count, table.gauge_total) == (payload is not None, units)
         assert commit_stamp == (table.last_commit_stamp if payload else 0)
-        stamps.add(commit_stamp)
-    assert len(stamps) == 601
-    assert not table.commit(b"alice", max(stamps), b"three", 1, 1), "the record has been deleted"
+        commit_stamps.add(commit_stamp)
+    assert len(commit_stamps) == 601
+    assert not table.commit(b"alice", max(commit_stamps), b"three", 1, 1), (
+        "the record has been deleted"
+    )
     assert table.commit(b"alice", 0, None, 0, 0), "deleting a missing record succeeds"
     assert table.count == 0
 
@@ -126,13 +128,13 @@ def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
 
 def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
     table = make_table(1_000)
-    stamps = set()
+    commit_stamps = set()
     for _ in range(5):
         stored = fill(table, bytes(9_000))
         for _ in range(20):  # two slots are used more often than the others
-            stamps.add(table.read_with_commit_stamp(b"0")[1])
+            commit_stamps.add(table.read_with_commit_stamp(b"0")[1])
             put(table, b"0", bytes(9_000))
-        stamps |= (
+        commit_stamps |= (
             fresh := {table.read_with_commit_stamp(b"%d" % number)[1] for number in range(stored)}
         )
         assert len(fresh) == stored
@@ -140,7 +142,7 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
             put(table, b"%d" % number, None)
         reclaim_leaked_slots(table)
         assert table.slabs.page_size_class(0) < 0
-    assert len(stamps) == 5 * (stored + 20)
+    assert len(commit_stamps) == 5 * (stored + 20)
 
 
 def test_running_out_of_pages_keeps_existing_records(make_table):
@@ -464,12 +466,14 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     # chain order now differs from slot order
     for key, value in [*values.items(), *values.items()][:7]:
         put(table, key, value)
-    data, hurt = bytearray(path.read_bytes()), [*values][2]
+    data, corrupted_key = bytearray(path.read_bytes()), [*values][2]
     if broken == "a record":
-        data[data.index(values[hurt]) + 1] ^= 1
-        values[hurt] = None
+        data[data.index(values[corrupted_key]) + 1] ^= 1
+        values[corrupted_key] = None
     else:
-        struct.pack_into("<I", data, table.bucket_head_offset(table.hash_key(hurt)), 0xFFFFFFF0)
+        struct.pack_into(
+            "<I", data, table.bucket_head_offset(table.hash_key(corrupted_key)), 0xFFFFFFF0
+        )
     table.close()
     path.write_bytes(data)
     assert "damaged" in check_table_file(str(path)).errors[0]

@@ -52,7 +52,7 @@ def _accept_any_tag_epoch(self: SharingTags, epoch: int, known: int) -> bool:
 
 
 def _merge_last_arrival_wins(
-    self: MemoryStore, table: int, key: bytes, body: bytes, horizon: object
+    self: MemoryStore, table: int, key: bytes, body: bytes, cutoffs: object
 ) -> bytes | None:
     codec, local_body = self.codecs[table], self.records.get((table, key))
     full_body = codec.expand_delta(body, local_body)

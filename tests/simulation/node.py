@@ -96,14 +96,16 @@ class Node:
         self, aor: bytes, contact: bytes, cseq: int, expires: int, flags: int, now: int
     ) -> int:
         stored = self._bindings(aor)
-        floor = max((one.version for one in stored), default=0)
+        floor = max((binding.version for binding in stored), default=0)
         fresh = Binding(contact, b"" if flags else b"call-" + contact, 0 if flags else cseq)
         fresh.version = self.worker_clock.next_version(self.wall(now), floor)
         fresh.origin = self.number
         fresh.expires = expires
         fresh.flags = flags
         others = [] if contact == WILDCARD_CONTACT else stored
-        self.write_bindings(aor, [one for one in others if one.contact != contact], fresh)
+        self.write_bindings(
+            aor, [binding for binding in others if binding.contact != contact], fresh
+        )
         return fresh.version
 
     def write_bindings(self, aor: bytes, others: list[Binding], fresh: Binding) -> None:

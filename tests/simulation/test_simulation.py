@@ -41,10 +41,10 @@ def test_seeds_cover_every_fault_kind(outcomes):
     if len(outcomes) < SEEDS:
         pytest.skip("only some of the blocks were run")
     injected: Counter[str] = Counter()
-    met: Counter[str] = Counter()
+    totals: Counter[str] = Counter()
     for outcome in outcomes:
         injected.update(outcome.injected)
-        met.update(outcome.node_counters)
+        totals.update(outcome.node_counters)
     for kind in (*faults.KINDS, "frames lost", "frames repeated", "frames reordered"):
         assert injected[kind] > 20, kind
     for name in (
@@ -61,7 +61,7 @@ def test_seeds_cover_every_fault_kind(outcomes):
         "snapshots_failed",
         "stale_frames",
     ):
-        assert met[name] > 0, name
+        assert totals[name] > 0, name
 
 
 def test_same_seed_gives_same_trace():

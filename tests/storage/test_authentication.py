@@ -271,7 +271,10 @@ def test_policy_sees_new_rows_after_reload(
     alias = {"alias_username": "sales", "alias_domain": "example.net"}
     insert(engine, "dbaliases", **alias, username="alice", domain="example.net")
     assert trunking.ctl("address_reload") == trunking.ctl("domain_reload") == "OK"
-    assert [each["mask"] for each in trunking.ctl("subnet_dump")["Partitions"][0]["Destinations"]]
+    assert [
+        destination["mask"]
+        for destination in trunking.ctl("subnet_dump")["Partitions"][0]["Destinations"]
+    ]
 
     def all_workers_respond(expected: str) -> bool:
         """Return True if enough Call-IDs to reach both workers all get this response."""
@@ -298,10 +301,10 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
     mariadb.signal(signal.SIGKILL)
     response = send_command(node.directory / "var", "domain_reload", {})
     assert "The table was not reloaded" in response["error"]["message"]
-    assert [each["name"] for each in node.ctl("domain_dump")["Domains"]] == ["example.net"]
+    assert [domain["name"] for domain in node.ctl("domain_dump")["Domains"]] == ["example.net"]
     node.stop()
     node.start()
-    assert [each["name"] for each in node.ctl("domain_dump")["Domains"]] == ["example.net"]
+    assert [domain["name"] for domain in node.ctl("domain_dump")["Domains"]] == ["example.net"]
 
 
 @only_on("postgresql")

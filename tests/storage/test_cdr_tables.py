@@ -117,12 +117,12 @@ def test_read_position_follows_rotated_and_truncated_files(tmp_path: Path) -> No
     assert CdrFileReader(file).read_after(None) == ([], None)
     old.write_text('{"did": "a"}\nno\n7\n{ }\n{"did": "b"}\n{"did": "half')
     cdrs, position = CdrFileReader(file).read_after(None)
-    assert ([each["did"] for each in cdrs], position) == (["a", "b"], CdrFilePosition("a", 35))
+    assert ([cdr["did"] for cdr in cdrs], position) == (["a", "b"], CdrFilePosition("a", 35))
     assert CdrFileReader(file).read_after(position) == ([], position)
     (tmp_path / "cdr.2.gz").write_bytes(b"\x1f\x8b")
     new.write_text('{"did": "half"}\n')
     cdrs, position = CdrFileReader(file).read_after(position)
-    assert ([each["did"] for each in cdrs], position) == (["half"], CdrFilePosition("half", 16))
+    assert ([cdr["did"] for cdr in cdrs], position) == (["half"], CdrFilePosition("half", 16))
     assert CdrFileReader(file).read_after(CdrFilePosition("gone", 99))[1] == CdrFilePosition(
         "a", 35
     )
@@ -140,7 +140,7 @@ def test_reader_continues_in_a_file_that_was_compressed_meanwhile(tmp_path: Path
     for _ in range(5):
         batch, position = reader.read_after(position)
         cdrs += batch
-    assert [each["did"] for each in cdrs] == [str(number) for number in range(1_300)]
+    assert [cdr["did"] for cdr in cdrs] == [str(number) for number in range(1_300)]
 
 
 def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
@@ -149,14 +149,14 @@ def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
         # logrotate numbering: higher is older
         os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))
     cdrs, _ = CdrFileReader(tmp_path / "cdr").read_after(None)
-    assert [each["did"] for each in cdrs] == ["2"]
+    assert [cdr["did"] for cdr in cdrs] == ["2"]
 
 
 def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch):
     """The directory also has a copy of an old file, an unreadable file and non-files."""
     files = {"cdr.2": "ab", "cdr.1": "c", "cdr.old": "a", "cdr.root": "x", "cdr": "de"}
     for number, (name, calls) in enumerate(files.items()):
-        (tmp_path / name).write_text("".join(f'{{"did": "{each}"}}\n' for each in calls))
+        (tmp_path / name).write_text("".join(f'{{"did": "{call}"}}\n' for call in calls))
         (tmp_path / name).chmod(0 if name == "cdr.root" else 0o644)
         os.utime(tmp_path / name, (number, number))
     (tmp_path / "cdr.d").mkdir(), (tmp_path / "cdr.link").symlink_to("gone")
@@ -166,5 +166,5 @@ def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch)
     for _ in range(5):
         with without_root_privileges():
             cdrs, position = CdrFileReader(Path("cdr")).read_after(position)
-        calls += "".join(each["did"] for each in cdrs)
+        calls += "".join(cdr["did"] for cdr in cdrs)
     assert calls == "abcde"

@@ -33,13 +33,13 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
     url = sql_server.url("kills")
     create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{WRITE_THROUGH}\nwait_seconds = 1.0').start()
-    chance = random.Random(7)
+    rng = random.Random(7)
     confirmed: set[str] = set()
     for kill_number in range(KILL_COUNT):
         phone = make_phone(node)
         for number in range(60):
             phone.send(build_register(f"d{kill_number}n{number}", phone.port))
-        for _ in range(chance.randrange(5, 40)):  # kill in the middle of the burst
+        for _ in range(rng.randrange(5, 40)):  # kill in the middle of the burst
             confirmed |= confirmed_users(phone.receive_final_response())
         if kill_number % 2:
             node.kill()
@@ -189,8 +189,8 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
         agent = "\N{MUSHROOM}" if user == "carol" else "x"
         phone.send(build_register(user, phone.port, agent=agent))
     statuses = {
-        each.get("call-id"): each.status
-        for each in (phone.receive_final_response() for _ in range(5))
+        response.get("call-id"): response.status
+        for response in (phone.receive_final_response() for _ in range(5))
     }
     assert {user for user in users if statuses[f"call-{user}"] == 200} == {"alice", "bob", "carol"}
     assert {statuses["call-poison"], statuses["call-barred"]} == {500}

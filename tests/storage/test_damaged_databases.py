@@ -146,8 +146,8 @@ def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone
         for number, value in enumerate(values):
             row = [number, *[value] * (len(columns) - 1)]
             database.execute(f"INSERT INTO {table} VALUES ({marks})", row)
-            chance = random.Random(number)
-            mixed = [100 + number, *[chance.choice(values) for _ in columns[1:]]]
+            rng = random.Random(number)
+            mixed = [100 + number, *[rng.choice(values) for _ in columns[1:]]]
             database.execute(f"INSERT INTO {table} VALUES ({marks})", mixed)
     database.commit()
     calls_too = SETTINGS.format(mode="realtime", more="")
@@ -172,13 +172,13 @@ def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_
     node.start()
     one, other = sides(node)
     phone = make_phone(node)
-    chance = random.Random(3)
+    rng = random.Random(3)
     calls, confirmed = [], set()
     for number in range(5):
         calls.append(Call(one, other, number))
         for user in range(20):
             phone.send(build_register(f"n{number}u{user}", phone.port))
-        for _ in range(chance.randrange(20)):
+        for _ in range(rng.randrange(20)):
             confirmed |= confirmed_users(phone.receive_final_response())
         if number % 2:
             calls.pop(0).hang_up(other)

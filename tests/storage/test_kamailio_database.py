@@ -116,8 +116,10 @@ def execute(url: str, script: str) -> None:
     """Run the statements of an SQL script, in which a backslash is an ordinary character."""
     if url.startswith("mysql"):
         script = script.replace("\\", "\\\\")
-    statements = [each for each in script.split(";\n") if each.strip()]
-    run_in_db_transaction(url, lambda each: [str(each.exec_driver_sql(one)) for one in statements])
+    statements = [statement for statement in script.split(";\n") if statement.strip()]
+    run_in_db_transaction(
+        url, lambda each: [str(each.exec_driver_sql(statement)) for statement in statements]
+    )
 
 
 @pytest.fixture
@@ -196,7 +198,7 @@ def snapshot(url: str) -> list[str]:
     def describe(connection) -> list[str]:
         inspector = inspect(connection)
         return [
-            f"{name} {[each['name'] for each in read(name)]}"
+            f"{name} {[item['name'] for item in read(name)]}"
             for name in inspector.get_table_names()
             for read in (inspector.get_columns, inspector.get_indexes)
         ] + [f"version {row}" for row in connection.exec_driver_sql("SELECT * FROM version")]
@@ -211,10 +213,12 @@ def test_same_rows_give_same_routing_after_db_commands(
     assert describe_schema(kamailio_url) == ["Kamailio's schema, which sipherd does not alter"]
     assert check_database(kamailio_url) == describe_invalid_rows(kamailio_url, Config()) == []
     messages = upgrade_tables(kamailio_url)
-    assert all(each.startswith("table ") and each.endswith(" created") for each in messages)
+    assert all(
+        message.startswith("table ") and message.endswith(" created") for message in messages
+    )
     assert create_tables(kamailio_url) == check_database(kamailio_url) == []
     added = set(snapshot(kamailio_url)) ^ set(before)
-    assert {each.split()[0] for each in added} == {each.split()[1] for each in messages}
+    assert {line.split()[0] for line in added} == {message.split()[1] for message in messages}
 
     with run_kamailio() as port:
         expected = routing_results(port)

@@ -75,7 +75,7 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     node.start()
     wait_for(lambda: node.ctl("db_status")["loaded"])
     dialog = node.ctl("dlg_list_ctx", callid="answered@example.com")["Dialog"]
-    values = {name: value for each in dialog["context"]["values"] for name, value in each.items()}
+    values = {name: value for item in dialog["context"]["values"] for name, value in item.items()}
     assert values == {"units": "42", "customer": "gold|#1\\x"}
     assert dialog["context"]["profiles"] == [{"all": ""}, {"caller": "alice"}]
     assert node.ctl("profile_get_size", profile="caller")["Profile"]["count"] == 2
@@ -304,7 +304,7 @@ def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
     node = make_node(f'urls = ["{opensips_url}"]\n{mode}').start()
     wait_for(lambda: node.ctl("db_status")["databases"][0]["current"])
     dump = node.ctl("ul_dump")["Domains"][0]["AORs"]
-    contacts_by_user = {each["AOR"].partition("@")[0]: each["Contacts"] for each in dump}
+    contacts_by_user = {entry["AOR"].partition("@")[0]: entry["Contacts"] for entry in dump}
     assert set(contacts_by_user) == {
         "plain",
         "nulls",
@@ -314,7 +314,7 @@ def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
         "two",
         "big",
     }
-    assert {each["AOR"].partition("@")[2] for each in dump} == {"example.com"}
+    assert {entry["AOR"].partition("@")[2] for entry in dump} == {"example.com"}
     (plain,) = contacts_by_user["plain"]
     assert plain["Contact"] == "sip:plain@192.0.2.1:5060"
     assert (plain["Q"], plain["Methods"], plain["Cseq"]) == ("0.5", 5951, 7)

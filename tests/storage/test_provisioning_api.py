@@ -73,7 +73,7 @@ def dump(file: Path) -> list[str]:
 def assert_problem(reply: ApiResponse, status: int, field: str = "") -> None:
     assert reply.status == reply.body["status"] == status, reply
     assert reply.headers["Content-Type"] == "application/problem+json"
-    assert [each["field"] for each in reply.body["errors"]] == ([field] if field else [])
+    assert [error["field"] for error in reply.body["errors"]] == ([field] if field else [])
     assert field in reply.body["detail"]
     assert SECRET not in str(reply.body)
 
@@ -192,11 +192,13 @@ def test_commands_are_served_while_api_requests_wait_for_the_database(shared):
 def test_lists_are_paged_without_gaps(start):
     api, _ = start()
     ids = [f"{name}@{domain}.example" for name in ("100", "bob", "zoë") for domain in "abc"]
-    batch = {"put": [{"id": each, "password": "x"} for each in ids]}
+    batch = {"put": [{"id": user_id, "password": "x"} for user_id in ids]}
     assert api.expect(200, "PATCH", "users", batch) == {"created": 9, "updated": 0, "deleted": 0}
-    api.expect(200, "PATCH", "aliases", {"put": [{"id": each, "user": each} for each in ids]})
+    api.expect(
+        200, "PATCH", "aliases", {"put": [{"id": user_id, "user": user_id} for user_id in ids]}
+    )
     names = [f"gw{number}" for number in range(9)]
-    api.expect(200, "PATCH", "gateways", {"put": [{"id": each, **GATEWAY} for each in names]})
+    api.expect(200, "PATCH", "gateways", {"put": [{"id": name, **GATEWAY} for name in names]})
     for resource, expected in (("users", ids), ("aliases", ids), ("gateways", names)):
         listed, after = [], ""
         while after is not None:

@@ -26,7 +26,7 @@ def sizes(node: StorageNode) -> list[int]:
         node.ctl("profile_get_size", profile="caller", value="alice"),
         node.ctl("profile_get_size", profile="all"),
     ]
-    return [each["Profile"]["count"] for each in results]
+    return [result["Profile"]["count"] for result in results]
 
 
 def kill_and_delete_tables(node: StorageNode) -> None:
@@ -129,7 +129,7 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     for side in (caller, callee):  # its lifetime had expired, so both parties get a BYE
         side.respond(side.expect(method="BYE"), 200, "OK")
     wait_for(lambda: node.ctl("db_status")["loaded"])
-    dialogs = {each["callid"]: each for each in node.ctl("dlg_list_ctx")["Dialogs"]}
+    dialogs = {dialog["callid"]: dialog for dialog in node.ctl("dlg_list_ctx")["Dialogs"]}
     assert {"theirs-1", "theirs-7"} <= set(dialogs) <= {"theirs-1", "theirs-3", "theirs-7"}
     assert dialogs["theirs-1"]["context"] == {
         "values": [{"account": "4711"}, {"odd|name": "a#b"}],

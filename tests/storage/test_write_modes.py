@@ -145,7 +145,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
 
 
 def history_events(node: StorageNode, user: str) -> list[str]:
-    return [each["event"] for each in node.ctl("history", user)["events"]]
+    return [event["event"] for event in node.ctl("history", user)["events"]]
 
 
 def test_sql_only_without_database_responds_503(tmp_path, make_node, make_phone):

@@ -196,8 +196,8 @@ class Faults:
         started_at = self._cut_link()
         yield 0.8
         self.standby.set_address(True)
-        for turn in range(1, self._network.random.randint(2, 5)):
-            self._network.routes = [(self.active, self.standby)[turn % 2]]
+        for step in range(1, self._network.random.randint(2, 5)):
+            self._network.routes = [(self.active, self.standby)[step % 2]]
             self._network.trace(f"* traffic goes to node {self._network.routes[0].number}")
             yield self._uniform(1, 7)
         self.split_brains.append((started_at, self._network.scheduler.now + SYNC_S))

@@ -137,7 +137,7 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
         declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
     ]
     files = {
-        each.shared_tables_field_name: each for each in (*shared_files.SHARED_FILE_SPECS, *small)
+        spec.shared_tables_field_name: spec for spec in (*shared_files.SHARED_FILE_SPECS, *small)
     }
     open_table = persistent.open_and_resize_table
     return {

@@ -150,10 +150,10 @@ class SimulatedNode:
             self.kill_process(role)
         tables, self.tables, self.queues = self.tables, None, {}
         tables.close(clean=is_clean)
-        files = [getattr(tables, each.name) for each in fields(tables)]
-        for each in (*files, *tables.inboxes, *tables.draining_calls, self._mailbox.inbox):
-            if hasattr(each, "arena"):
-                each.arena.close()
+        files = [getattr(tables, field.name) for field in fields(tables)]
+        for table in (*files, *tables.inboxes, *tables.draining_calls, self._mailbox.inbox):
+            if hasattr(table, "arena"):
+                table.arena.close()
         os.close(self._mailbox.eventfd)
 
     def stop(self) -> None:

@@ -48,4 +48,4 @@ class Call:
     def records(self) -> list[DialogRecord]:
         """Return the dialog records in order of creation."""
         rows = self.kit.world.dialog_table.scan(0, 100)[0]
-        return sorted((decode(*each) for each in rows), key=lambda record: record.dialog_id_number)
+        return sorted((decode(*row) for row in rows), key=lambda record: record.dialog_id_number)

@@ -27,11 +27,13 @@ class AutoAnswerTransfer(BlindTransfer):
         }
         for _ in range(count):
             for phone, sdp in sdp_by_phone.items():
-                messages = [each for each in phone.received if each.method in ("INVITE", "BYE")]
                 messages = [
-                    each
-                    for each in messages
-                    if each.is_request and each.branch not in self.handled_branches
+                    message for message in phone.received if message.method in ("INVITE", "BYE")
+                ]
+                messages = [
+                    message
+                    for message in messages
+                    if message.is_request and message.branch not in self.handled_branches
                 ]
                 if messages and phone is not skip:
                     self.handled_branches.add(messages[-1].branch)

@@ -66,7 +66,9 @@ class BlindTransfer(Harness):
         """Return the methods `phone` received since the last check, without retransmissions."""
         messages = phone.received[self.received_counts[phone.name] :]
         self.received_counts[phone.name] = len(phone.received)
-        return list({each.data: each.method for each in messages if each.is_request}.values())
+        return list(
+            {message.data: message.method for message in messages if message.is_request}.values()
+        )
 
 
 def assert_reconnected(harness) -> None:
@@ -105,7 +107,7 @@ def media_of(sdp: str | bytes) -> str:
 def assert_sessions_continue(received: list[Message]) -> None:
     """Assert that each dialog has one SDP session, whose version rises with each change."""
     last: dict[tuple[bytes, frozenset[bytes]], tuple[list[bytes], int, str]] = {}
-    for message in {each.data: each for each in received}.values():
+    for message in {copy.data: copy for copy in received}.values():
         sdp = extract_sdp(message)
         if (origin := re.search(rb"(?m)^o=(\S+ \S+) (\d+) (.*)", sdp)) is None:
             continue

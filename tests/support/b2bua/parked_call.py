@@ -40,4 +40,8 @@ class ParkRetrieval(Harness):
 
     def received_methods(self, phone) -> list[str]:
         """Return the methods of the requests that `phone` received, without retransmissions."""
-        return list({each.data: each.method for each in phone.received if each.is_request}.values())
+        return list(
+            {
+                message.data: message.method for message in phone.received if message.is_request
+            }.values()
+        )

@@ -60,16 +60,20 @@ class RandomTransfer(BlindTransfer):
 
     def pending_methods(self, name: str) -> list[str]:
         """Return the methods of the requests that phone `name` has not responded to yet."""
-        messages = [each for each in self.phones[name].received if each.is_request]
-        messages = [each for each in messages if (each.branch, each.method) not in self.responded]
-        return [each.method for each in messages if each.method in RESPONDED_METHODS]
+        messages = [message for message in self.phones[name].received if message.is_request]
+        messages = [
+            message
+            for message in messages
+            if (message.branch, message.method) not in self.responded
+        ]
+        return [message.method for message in messages if message.method in RESPONDED_METHODS]
 
     def respond(self, name: str, status: int = 200, sdp: str | None = None) -> None:
         """Respond to the latest pending request of phone `name`."""
         phone, method = self.phones[name], self.pending_methods(name)[-1]
         if (method, status) != ("INVITE", 180):
-            messages = [each for each in phone.received if each.method == method]
-            self.responded |= {(each.branch, method) for each in messages}
+            messages = [message for message in phone.received if message.method == method]
+            self.responded |= {(message.branch, method) for message in messages}
         if method == "INVITE":
             status = 481 if status == 200 and name in self.hung_up else status
             sdp = SDP_BY_PARTY[name] if sdp is None else sdp
@@ -108,7 +112,7 @@ class RandomTransfer(BlindTransfer):
         name, event = rng.choice(("carrier", "102", "103")), rng.choice(EVENTS)
         phone, pending = (
             self.phones[name],
-            [each for each in self.phones if self.pending_methods(each)],
+            [other for other in self.phones if self.pending_methods(other)],
         )
         if event == "a worker dies":
             (self.relays.restart if self.relays else self.world.start_worker)()

@@ -306,7 +306,7 @@ class Flow:
         if to:
             self.listener_of[name] = listeners.index(address(to))
         else:
-            same_family = [one.is_v6 == phone.at.is_v6 for one in listeners]
+            same_family = [listener.is_v6 == phone.at.is_v6 for listener in listeners]
             self.listener_of[name] = same_family.index(True)
         return []
 
@@ -548,7 +548,7 @@ def format_fields(part: DialogRecord | Leg, start_ms: int) -> str:
 def readable(text: bytes) -> str:
     """Format a record's bytes on one line, with signatures masked."""
     text = SIGNATURE.sub(rb"\1#", text)
-    return "".join(chr(each) if 32 <= each < 127 else f"\\{each:x}" for each in text)
+    return "".join(chr(byte) if 32 <= byte < 127 else f"\\{byte:x}" for byte in text)
 
 
 def dialog_settings(options: dict[str, str]) -> settings.DialogSettings | None:

@@ -22,4 +22,4 @@ def expect(flow: Flow, *steps: tuple[str, str]) -> None:
     """Run each command and assert that its output contains the expected text."""
     for line, expected in steps:
         printed = flow.run([line, "wait 0"])
-        assert any(expected in each for each in printed), (line, printed)
+        assert any(expected in output for output in printed), (line, printed)

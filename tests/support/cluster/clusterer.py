@@ -80,7 +80,9 @@ class Clusterer:
 
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
         """Return the destination and body of each outgoing frame of this kind."""
-        outgoing = [each for one in self.topology.clusters.values() for each in one.drain_outbox()]
+        outgoing = [
+            item for cluster in self.topology.clusters.values() for item in cluster.drain_outbox()
+        ]
         frames = [decode(data) for _, _, data in outgoing]
         return sorted(
             (frame.destination_node_id, frame.body) for frame in frames if frame.kind == kind

@@ -60,7 +60,5 @@ def describe_frame(frame: Frame) -> str:
             return name + " idle" * (frame.body == b"\1")
         case FrameKind.QUOTA_ASSIGNMENT:
             assignments = QuotaAssignmentMessage.decode(frame.body).assignments
-            return (
-                f"{name} {format_quotas({each.gateway_name: each.quota for each in assignments})}"
-            )
+            return f"{name} {format_quotas({assignment.gateway_name: assignment.quota for assignment in assignments})}"
     return name

@@ -58,7 +58,9 @@ class Call:
         )
 
     def forwarded_port(self, sent: list, method: str) -> int:
-        ports = [port_in(one.message) for one in sent if one.message.cseq_method == method]
+        ports = [
+            port_in(datagram.message) for datagram in sent if datagram.message.cseq_method == method
+        ]
         return max(ports, default=0)
 
     def ack(self) -> None:

@@ -116,9 +116,9 @@ class Node(PolicyKit):
 def summary(sent: list[Sent]) -> list[str]:
     """Return "METHOD host" for each request and the status of each response other than 100."""
     return [
-        f"{each.message.method} {each.to.host.decode()}"
-        if each.message.is_request
-        else str(each.message.status)
-        for each in sent
-        if each.message.status != 100
+        f"{datagram.message.method} {datagram.to.host.decode()}"
+        if datagram.message.is_request
+        else str(datagram.message.status)
+        for datagram in sent
+        if datagram.message.status != 100
     ]

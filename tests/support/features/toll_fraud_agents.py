@@ -42,7 +42,7 @@ class Network(Protocol):
 
 def values(message: Message, name: str) -> list[str]:
     """Return the values of a header."""
-    return [each.decode() for each in message.named(name.encode())]
+    return [value.decode() for value in message.named(name.encode())]
 
 
 def routes_in(message: Message) -> list[str]:
@@ -84,7 +84,7 @@ class Call:
         """Send a REFER, for an attended transfer if `replaces` is given."""
         if replaces is not None:
             to_tag, from_tag = (
-                each.rpartition("=")[2] for each in (replaces.remote, replaces.local)
+                party.rpartition("=")[2] for party in (replaces.remote, replaces.local)
             )
             uri += "?Replaces=" + quote(f"{replaces.call_id};to-tag={to_tag};from-tag={from_tag}")
         return self.send("REFER", f"Refer-To: <{uri}>")
@@ -174,7 +174,7 @@ class Agent:
     def receive(self, data: bytes) -> None:
         """Store a message and respond if it is a request."""
         message = parse(data)
-        is_new = all(each.data != data for each in self.received)
+        is_new = all(earlier.data != data for earlier in self.received)
         self.received += [message] * is_new
         if not message.is_request or message.method == "ACK":
             return

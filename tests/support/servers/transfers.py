@@ -20,11 +20,11 @@ def read_cdrs(server: Sipherd) -> list[dict[str, Any]]:
     return sorted(map(json.loads, lines), key=lambda call: call["start"])
 
 
-def expect_history(server: Sipherd, about: str, text: str) -> None:
+def expect_history(server: Sipherd, subject: str, text: str) -> None:
     """Wait for text in the history, which is updated after the CDR is written."""
 
     def history() -> str:
-        return "\n".join(each["event"] for each in server.ctl("history", about=about)["events"])
+        return "\n".join(event["event"] for event in server.ctl("history", about=subject)["events"])
 
     assert wait_until(lambda: text in history(), 20, 0.1), history()
 
@@ -34,7 +34,11 @@ def expect_bridged(server: Sipherd, party: Party) -> None:
 
     def states() -> list[int]:
         sessions = server.ctl("b2b_list")["Tuples"]
-        return [each["state"] for each in sessions if party.user in str(each["BRIDGE_ENTITIES"])]
+        return [
+            session["state"]
+            for session in sessions
+            if party.user in str(session["BRIDGE_ENTITIES"])
+        ]
 
     assert wait_until(lambda: states() == [SESSION_STATE_BRIDGED], 20, 0.1), states()
 

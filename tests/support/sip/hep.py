@@ -100,7 +100,7 @@ class Collector:
                 data = self.sock.recv(65_535)
             except TimeoutError:
                 raise AssertionError(
-                    [f"{one.direction} {one.line}" for one in self.captured]
+                    [f"{message.direction} {message.line}" for message in self.captured]
                 ) from None
             assert data, "the sender closed the connection"
             packets, self.rest = split(self.rest + data)

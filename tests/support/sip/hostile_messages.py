@@ -33,7 +33,7 @@ def with_lines(lines: str = "", body: bytes = b"") -> bytes:
 def without(line: str, lines: str = "", first: str = REQUEST_LINE) -> bytes:
     """Build the default message with the header named `line` replaced by `lines`."""
     other_headers = [
-        one for one in HEADERS.splitlines(keepends=True) if not one.startswith(line + ":")
+        header for header in HEADERS.splitlines(keepends=True) if not header.startswith(line + ":")
     ]
     return wire(first + "".join(other_headers) + lines)
 

@@ -56,12 +56,12 @@ def test_only_node_active_for_tag_runs_task(kit, tmp_path):
     worker, runs = kit.world.worker, PeriodicTaskCoordinator(NamedSharedIntegers.create(None, 4), 1)
     works = PeriodicJobs(worker, runs, lambda row: True, tags.__contains__)
     works.set_jobs(load_policy(tmp_path / "policy.py").periodic_tasks)
-    begun = worker.features[PolicyServices].tables["begun"]
+    run_table = worker.features[PolicyServices].tables["begun"]
     works.run_due_jobs()
-    assert (begun.get("runs"), begun.get("slow")) == (1, None)
+    assert (run_table.get("runs"), run_table.get("slow")) == (1, None)
     tags.add("vip")
     works.run_due_jobs()
-    assert (begun.get("runs"), begun.get("slow")) == (1, 1)
+    assert (run_table.get("runs"), run_table.get("slow")) == (1, 1)
 
 
 def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path):

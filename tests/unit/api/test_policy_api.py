@@ -275,8 +275,8 @@ def test_remove_auto_answer_strips_intercom_headers(
     harness = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
     lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
     sent = only_message(harness.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
-    remaining = [each for each in sent.named(line.partition(":")[0]) if b"<tone>" not in each]
-    assert [each.decode().partition(";")[2] for each in remaining] == ([left] * 2 if left else [])
+    remaining = [value for value in sent.named(line.partition(":")[0]) if b"<tone>" not in value]
+    assert [value.decode().partition(";")[2] for value in remaining] == ([left] * 2 if left else [])
     assert sent.named(b"Alert-Info") == [b"<tone>,<bell>"]
 
 
@@ -411,8 +411,8 @@ def test_cancel_during_sleep_gets_487_immediately(kit: KitFactory, has_relayed: 
     sent = harness.receive(INVITE)
     if has_relayed:
         harness.answer(only_message(sent, "INVITE"), 486)
-    assert [each.message.status for each in harness.hang_up()] == [200, 487]
-    assert not [each for each in harness.advance(4) if each.message.is_request]
+    assert [datagram.message.status for datagram in harness.hang_up()] == [200, 487]
+    assert not [datagram for datagram in harness.advance(4) if datagram.message.is_request]
 
 
 @pytest.mark.parametrize(("end", "statuses"), [("reply(486)", [486]), ("drop()", [])])
@@ -682,10 +682,10 @@ for number in (50, 51):
 def test_response_timeout_fails_over_to_next_gateway(kit: KitFactory) -> None:
     harness = kit(FAILOVER)
     first = only_message(harness.receive(INVITE), "INVITE")
-    second = next(each for each in harness.advance(5.1) if "51" in str(each))
+    second = next(datagram for datagram in harness.advance(5.1) if "51" in str(datagram))
     assert str(second) == "192.0.2.51:5060 INVITE sip:1@192.0.2.51"
     harness.answer(second, 100)
-    assert [each for each in harness.advance(20) if each.to != first.to] == [], (
+    assert [datagram for datagram in harness.advance(20) if datagram.to != first.to] == [], (
         "no failover after a provisional response"
     )
     assert lines(harness.answer(first, 180)) == ["192.0.2.50:5060 CANCEL sip:1@192.0.2.50"]
@@ -750,8 +750,8 @@ def test_spiralled_request_reserves_max_breadth_for_later_q_groups(kit: KitFacto
         harness.register("sip:bob@example.com", f"sip:bob@192.0.2.{number}:5060", q=q)
     via = "Via: SIP/2.0/UDP 192.0.2.{};branch=z9hG4bK2\n    "
     again = INVITE.replace("Via", via.format(9) + via.format(100) + "Via")
-    sent = [only_message(harness.receive(each), "INVITE") for each in (INVITE, again)]
-    assert [each.header("Max-Breadth") for each in sent] == ["60", "30"]
+    sent = [only_message(harness.receive(data), "INVITE") for data in (INVITE, again)]
+    assert [datagram.header("Max-Breadth") for datagram in sent] == ["60", "30"]
 
 
 def test_each_resolved_address_has_its_own_response_timeout(kit: KitFactory) -> None:
@@ -894,7 +894,7 @@ def test_policy_may_use_every_status_and_log_level(kit: KitFactory) -> None:
 
 @pytest.mark.parametrize("text", ["'{}'", "b'{}'"])
 def test_reply_accepts_str_or_bytes(kit: KitFactory, text: str) -> None:
-    arguments = [text.format(each) for each in ("Too many", "X: Y\\r\\n", " Why\\n")]
+    arguments = [text.format(argument) for argument in ("Too many", "X: Y\\r\\n", " Why\\n")]
     response = only_message(
         kit("request.reply(486, {}, {}, {})\n".format(*arguments)).receive(INVITE), "486"
     )
@@ -1063,7 +1063,7 @@ def test_capability_headers_appear_once_in_options_response(kit: KitFactory) -> 
     for uri, is_own in (("sip:a@example.com", True), ("sip:example.com", False)):
         (response,) = harness.request("OPTIONS", uri)
         values = [response.message.named(name) for name in (b"Allow", b"Accept", b"Supported")]
-        assert [len(each) for each in values] == [1, 1, 1]
+        assert [len(value) for value in values] == [1, 1, 1]
         assert ((values[0] == [b"OPTIONS"]), values[1]) == (is_own, [b"application/sdp"])
 
 

@@ -77,9 +77,9 @@ def test_outcome_has_status_sent_to_caller(tmp_path, options, status):
     outcome_status, sent = relayed(world(tmp_path), **options)
     assert outcome_status == status
     if status:
-        assert [one.message.status for one in sent] == [status]
+        assert [datagram.message.status for datagram in sent] == [status]
     else:
-        assert [one.to for one in sent] == [CALLER, BOB]
+        assert [datagram.to for datagram in sent] == [CALLER, BOB]
 
 
 def test_full_worker_sends_503_before_creating_transaction(tmp_path):

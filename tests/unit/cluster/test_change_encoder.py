@@ -39,7 +39,7 @@ def take(encoder: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], 
 
 def encoded_records(encoder: ChangeEncoder) -> list[ReplicatedRecord]:
     """Return the records of all batches, asserting that the batches have no gaps."""
-    found: list[ReplicatedRecord] = []
+    all_records: list[ReplicatedRecord] = []
     after = encoder.first_backlog_position
     while after in encoder.batches:
         upto, body, body_sum, records, _ = encoder.batches[after]
@@ -47,10 +47,10 @@ def encoded_records(encoder: ChangeEncoder) -> list[ReplicatedRecord]:
         assert crc32(body) == body_sum
         batch = decode_records(body, CHANGE_BATCH_HEADER_STRUCT.size)
         assert len(batch) == records
-        found += batch
+        all_records += batch
         after = upto
     assert after == encoder.first_backlog_position + encoder.change_count
-    return found
+    return all_records
 
 
 def phone(version: int, call_id: bytes = b"c") -> bytes:
@@ -97,9 +97,9 @@ def test_batch_is_limited_to_batch_records():
 
 
 def test_a_batch_ends_with_the_record_that_fills_it():
-    heads = 12 + len(key_of(1)) + len(encode_live_record(1, 1, b""))
+    overhead = 12 + len(key_of(1)) + len(encode_live_record(1, 1, b""))
     # two records fill a batch exactly
-    large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - heads)
+    large = bytes((bounds.MAX_REPLICATION_BATCH_BYTES - 12) // 2 - overhead)
     states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
     encoder = encoder_with(list(states))
     encoder.finish_collecting_changes()

@@ -127,8 +127,8 @@ def test_stale_quota_assignments_are_ignored():
     assignments = cluster.sent(FrameKind.QUOTA_ASSIGNMENT, 1)
     assigned = [
         order.quota
-        for each in assignments
-        for order in QuotaAssignmentMessage.decode(each.body).assignments
+        for assignment in assignments
+        for order in QuotaAssignmentMessage.decode(assignment.body).assignments
     ]
     assert len({*assigned}) > 1
     for frame in assignments:
@@ -397,8 +397,13 @@ def test_isolated_node_starts_with_an_equal_share(alone, part):
     cluster = Nodes(3)
     cluster.clusters = {alone: cluster.clusters[alone]}
     cluster.now = 10 * LEASE_MS
-    silence = ClusterTimers().peer_failure_timeout_ms
-    for ms, share in ((silence, 0), (100, part), (LEASE_MS - silence - 100, part), (100, CHANNELS)):
+    timeout_ms = ClusterTimers().peer_failure_timeout_ms
+    for ms, share in (
+        (timeout_ms, 0),
+        (100, part),
+        (LEASE_MS - timeout_ms - 100, part),
+        (100, CHANNELS),
+    ):
         cluster.run(ms, 100)  # its first tick comes after 100 ms
         assert cluster.north_quotas() == [share]
 
@@ -538,13 +543,13 @@ def test_channels_still_held_by_others_are_not_assigned():
 
 
 def test_quotas_never_exceed_the_limit_for_random_demand():
-    chance = random.Random(5)
+    rng = random.Random(5)
     for _ in range(3_000):
         needs = [
-            ChannelDemand(chance.randrange(12), chance.randrange(12), chance.randrange(3))
-            for _ in range(chance.randint(1, 5))
+            ChannelDemand(rng.randrange(12), rng.randrange(12), rng.randrange(3))
+            for _ in range(rng.randint(1, 5))
         ]
-        channels = chance.randrange(50)
+        channels = rng.randrange(50)
         shares, quotas = (
             compute_desired_quotas(channels, needs),
             compute_grantable_quotas(channels, needs),

@@ -294,10 +294,10 @@ def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
     pair.frame_filter = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
     while donor.outgoing_snapshot is None or len(donor.outgoing_snapshot.frames_in_flight) < 16:
         pair.run(2, 2)
-    complaint, again = SnapshotAck(donor.outgoing_snapshot.request_id, True).encode(), []
+    nack, again = SnapshotAck(donor.outgoing_snapshot.request_id, True).encode(), []
     for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
         pair.now += wait_ms
-        pair.inject_frame(FrameKind.SNAPSHOT_ACK, 2, 1, complaint, has)
+        pair.inject_frame(FrameKind.SNAPSHOT_ACK, 2, 1, nack, has)
         again.append([decode(data).sequence for _, _, data in pair.clusters[1].drain_outbox()])
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
@@ -382,7 +382,7 @@ def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     def may_forget() -> list[bool]:
         pair.run(2_000, 50)
         both = pair.clusters.values()
-        return [each.replication.tombstone_cutoff_version(pair.wall(1)) > removed for each in both]
+        return [node.replication.tombstone_cutoff_version(pair.wall(1)) > removed for node in both]
 
     pair.put(1, b"call")
     pair.run(2_000, 50)
@@ -445,7 +445,7 @@ def test_frames_are_accepted_relayed_or_rejected_by_their_header(
     trio = ManualCluster(3)
     trio.run(1_000, 50)
     node = trio.clusters[1]
-    bad, relayed = (node.outbox.counters[each] for each in ("bad_frames", "relayed"))
+    bad, relayed = (node.outbox.counters[name] for name in ("bad_frames", "relayed"))
     frame = Frame(kind, cluster, 2, target, trio.epochs[2], 10**6, CountsReport(()).encode(), hops)
     node.on_frame(encode(frame), trio.now, trio.wall(1))
     passed = [
@@ -737,7 +737,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
 
     def is_listed() -> bool:
         status: Any = clusterer_list_cap(trio.clusters[1])["Capabilities"]
-        return str(NEWER_TABLE) in {each["name"] for each in status}
+        return str(NEWER_TABLE) in {entry["name"] for entry in status}
 
     hold(1, b"before")
     trio.run(8_000)

@@ -15,8 +15,8 @@ def counts_after_report(*reports: tuple[int, int, int]) -> ClusterWideCounts:
     order.
     """
     counts = ClusterWideCounts(10_000)
-    for epoch, stamp, count in reports:
-        counts.on_peer_counts(2, epoch, stamp, [(COUNT_KIND_DIALOG_PROFILE, b"a", count)], 0)
+    for epoch, sequence, count in reports:
+        counts.on_peer_counts(2, epoch, sequence, [(COUNT_KIND_DIALOG_PROFILE, b"a", count)], 0)
     return counts
 
 

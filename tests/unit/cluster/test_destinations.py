@@ -103,9 +103,9 @@ def test_last_writer_wins_on_both_nodes(pair):
     # the clock is behind
     assert one.states.write_state(RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW - 60_000)
     assert one.replicate_to(two) == 1
-    assert [each.payload for each in two.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
-        DOWN
-    ]
+    assert [
+        record.payload for record in two.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+    ] == [DOWN]
 
 
 def test_write_is_retried_after_a_concurrent_write(pair):
@@ -119,9 +119,9 @@ def test_write_is_retried_after_a_concurrent_write(pair):
     assert GatewayStateStore(one.table, 1, Slow()).write_state(
         RECORD_KIND_GATEWAY_HEALTH, NORTH, DOWN, NOW
     )  # type: ignore[arg-type]
-    assert [each.payload for each in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)] == [
-        DOWN
-    ]
+    assert [
+        record.payload for record in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+    ] == [DOWN]
 
 
 def test_each_site_has_its_own_gateway_state(pair):
@@ -131,8 +131,8 @@ def test_each_site_has_its_own_gateway_state(pair):
     one.replicate_to(two)
     two.replicate_to(one)
     payload_by_site = {
-        each.gateway_or_node_key[0]: each.payload
-        for each in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
+        record.gateway_or_node_key[0]: record.payload
+        for record in one.states.records_of_kind(RECORD_KIND_GATEWAY_HEALTH)
     }
     assert payload_by_site == {b"berlin": DOWN, b"munich": UP}
 
@@ -175,8 +175,8 @@ def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
         one.states.write_state(RECORD_KIND_ADMIN_STATE, name, UP, NOW)
     assert (
         sorted(
-            each.gateway_or_node_key[0]
-            for each in one.states.records_of_kind(RECORD_KIND_ADMIN_STATE)
+            record.gateway_or_node_key[0]
+            for record in one.states.records_of_kind(RECORD_KIND_ADMIN_STATE)
         )
         == names
     )

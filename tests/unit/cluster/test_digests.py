@@ -51,7 +51,8 @@ def test_known_fingerprints_are_not_reported_as_a_change():
     assert not digests.update_record(1, b"a", 5, 0)
     assert digests.update_record(1, b"a", 5, 6)
     unchanged = [
-        digests.is_record_unchanged(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))
+        digests.is_record_unchanged(1, b"a", *fingerprints)
+        for fingerprints in ((5, 6), (5, 0), (4, 6))
     ]
     assert unchanged == [True, False, False]
     assert digests.update_record(1, b"a", 0, 6)
@@ -61,16 +62,16 @@ def test_known_fingerprints_are_not_reported_as_a_change():
 
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
-    made = AntiEntropyDigests()
-    assert made.update_record(1, b"a", 5, 0, 77) == digests.RECORD_CHANGED
-    assert made.update_record(1, b"a", 6, 0, 77) == digests.ONLY_DELTA_FIELDS_CHANGED
-    assert made.update_record(1, b"a", 6, 0, 77) == 0
-    assert made.update_record(1, b"a", 7, 0, 78) == digests.RECORD_CHANGED
+    checksums = AntiEntropyDigests()
+    assert checksums.update_record(1, b"a", 5, 0, 77) == digests.RECORD_CHANGED
+    assert checksums.update_record(1, b"a", 6, 0, 77) == digests.ONLY_DELTA_FIELDS_CHANGED
+    assert checksums.update_record(1, b"a", 6, 0, 77) == 0
+    assert checksums.update_record(1, b"a", 7, 0, 78) == digests.RECORD_CHANGED
     # written by a peer, so not every node may have it
-    assert made.update_record(1, b"a", 8, 0) == digests.RECORD_CHANGED
-    assert made.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
-    assert made.update_record(1, b"a", 0, 0) == digests.RECORD_CHANGED
-    assert made.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
+    assert checksums.update_record(1, b"a", 8, 0) == digests.RECORD_CHANGED
+    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
+    assert checksums.update_record(1, b"a", 0, 0) == digests.RECORD_CHANGED
+    assert checksums.update_record(1, b"a", 9, 0, 78) == digests.RECORD_CHANGED
 
 
 def test_one_differing_record_marks_one_bucket():

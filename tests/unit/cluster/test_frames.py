@@ -259,17 +259,19 @@ def test_counts_frame_size_limit():
 def test_channel_quota_frame_size_limits():
     one = GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1)
     largest = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.MAX_SHARED_COUNTS_PER_FRAME)
-    orders = QuotaAssignmentMessage(
+    assignments = QuotaAssignmentMessage(
         3, (QuotaAssignment(b"north", 5, 16),) * bounds.MAX_SHARED_COUNTS_PER_FRAME
     )
     assert QuotaReportMessage.decode(largest.encode()) == largest
-    assert QuotaAssignmentMessage.decode(orders.encode()) == orders
+    assert QuotaAssignmentMessage.decode(assignments.encode()) == assignments
     with pytest.raises(BadClusterFrame):
         QuotaReportMessage.decode(
             largest._replace(gateway_reports=(*largest.gateway_reports, one)).encode()
         )
     with pytest.raises(BadClusterFrame):
-        QuotaAssignmentMessage.decode(orders._replace(assignments=orders.assignments * 2).encode())
+        QuotaAssignmentMessage.decode(
+            assignments._replace(assignments=assignments.assignments * 2).encode()
+        )
 
 
 def test_request_id_is_read_from_a_snapshot_frame():

@@ -100,14 +100,14 @@ def test_old_tombstone_is_pruned():
 
 
 def test_expired_record_is_not_inserted_but_replaces_an_older_one():
-    horizon = ExpiryCutoffs(2, 200, 5, 0)
+    cutoffs = ExpiryCutoffs(2, 200, 5, 0)
     over = encode_live_record(7, 1, b"short", expires=100)
-    assert merge_peer_record(CODEC, None, over, horizon) is None
+    assert merge_peer_record(CODEC, None, over, cutoffs) is None
     assert (
-        merge_peer_record(CODEC, encode_live_record(6, 1, b"long", expires=900), over, horizon)
+        merge_peer_record(CODEC, encode_live_record(6, 1, b"long", expires=900), over, cutoffs)
         == over
     )
     assert (
-        merge_peer_record(CODEC, over, encode_live_record(6, 1, b"long", expires=900), horizon)
+        merge_peer_record(CODEC, over, encode_live_record(6, 1, b"long", expires=900), cutoffs)
         is None
     )

@@ -50,8 +50,8 @@ def test_link_counts_only_if_it_works_in_both_directions():
         nodes: Any = status.clusterer_list_topology(two, trio.now)["Nodes"]
         links: Any = status.clusterer_list(two, trio.now)["Nodes"]
         return (
-            {each["node_id"]: each["Neighbours"] for each in nodes},
-            {each["node_id"]: (each["link_state"], each["next_hop"]) for each in links},
+            {node["node_id"]: node["Neighbours"] for node in nodes},
+            {link["node_id"]: (link["link_state"], link["next_hop"]) for link in links},
         )
 
     assert link_status() == ({2: [3], 1: [3], 3: [1, 2]}, {1: ("Up", "3"), 3: ("Up", "3")})
@@ -61,7 +61,7 @@ def test_link_counts_only_if_it_works_in_both_directions():
     trio.run(3_000)
     assert link_status() == ({2: [], 1: [], 3: []}, {1: ("Probe", "none"), 3: ("Down", "none")})
     peers: Any = status.cluster_status(two, trio.now)["peers"]
-    assert [each["heard_ms_ago"] // 1_000 for each in peers] == [0, 3]
+    assert [peer["heard_ms_ago"] // 1_000 for peer in peers] == [0, 3]
 
 
 def test_missing_changes_are_summarized_by_table():

@@ -186,8 +186,8 @@ class Upgrade(ManualCluster):
     """A cluster whose node 1 runs a newer version and sends longer and unknown frames."""
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
-        for each in future_variants(data) if source == 1 else [data]:
-            super().deliver(source, target, each)
+        for variant in future_variants(data) if source == 1 else [data]:
+            super().deliver(source, target, variant)
 
 
 @pytest.mark.parametrize("stream", ["version-1.txt", "later-minor.txt"])

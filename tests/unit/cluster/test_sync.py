@@ -170,10 +170,10 @@ def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     assert nodes.run_and_collect() == [f"{5 - busy} SNAPSHOT_REQUEST"]
     assert nodes.clusters[1].anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     nodes.inject_frame(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
-    trouble = "it keeps the tables (1,) and we (1, 3)"
+    problem = "it keeps the tables (1,) and we (1, 3)"
     assert (
         nodes.clusters[1].anti_entropy.describe_sync_state()
-        == f"comparing with node 2, 3; {trouble}"
+        == f"comparing with node 2, 3; {problem}"
     )
 
 
@@ -190,8 +190,8 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     assert nodes.run_and_collect() == ["2 SNAPSHOT_ACK gap"]
     nodes.send_snapshot_frame(1, OTHER)
     assert nodes.run_and_collect() == ["2 SNAPSHOT_ACK"]
-    for each in (request_id, request_id, request_id - 1):
-        end = SnapshotEnd(each, 2, snapshot_checksum([ONE, OTHER]))
+    for end_id in (request_id, request_id, request_id - 1):
+        end = SnapshotEnd(end_id, 2, snapshot_checksum([ONE, OTHER]))
         nodes.inject_frame(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
     assert joiner.is_synced() == (frames == 2)
     if frames == 2:
@@ -209,7 +209,7 @@ def test_joiner_reports_received_and_new_record_counts():
     assert joiner.describe_sync_state() == "a snapshot of node 2 is coming: 3 records"
     nodes.end(2, ONE, OTHER, third)
     assert joiner.describe_sync_state() == "synced: by a snapshot of node 2, 3 records"
-    assert [joiner.outbox.counters[each] for each in ("applied", "repaired")] == [3, 2]
+    assert [joiner.outbox.counters[name] for name in ("applied", "repaired")] == [3, 2]
 
 
 def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
@@ -264,7 +264,7 @@ def test_failed_repair_is_reported_and_retried_soon(error):
     nodes.stores[1].merge_peer_record = refuse  # type: ignore[method-assign,assignment]
     nodes.send_snapshot_frame(0, ONE, OTHER)
     assert cluster.anti_entropy.describe_sync_state() == "comparing with node 2; no room"
-    assert [cluster.outbox.counters[each] for each in ("refused", "snapshots_failed")] == [1, 1]
+    assert [cluster.outbox.counters[name] for name in ("refused", "snapshots_failed")] == [1, 1]
     assert nodes.run_and_collect(ClusterTimers().first_resync_delay_ms - 50) == []
     assert nodes.run_and_collect(100) == ["2 SNAPSHOT_REQUEST"]
 

@@ -59,7 +59,7 @@ def test_nodes_agree_after_exchanging_all_tag_states(moves):
         else:
             nodes[number].deactivate("vip", WALL)
     for _ in range(3):
-        states = [each for node in nodes.values() for each in node.heartbeat_entries()]
+        states = [entry for node in nodes.values() for entry in node.heartbeat_entries()]
         for node in nodes.values():
             for name, epoch, holder in reversed(states):
                 node.on_peer_tag_state(name, epoch, holder, WALL)

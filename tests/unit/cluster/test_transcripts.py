@@ -109,7 +109,9 @@ class TranscriptCluster(ManualCluster):
                 self.next_iteration_at, self.due = (
                     dict.fromkeys(self.numbers, self.now) for _ in range(2)
                 )
-            COMMANDS[verb](self, *(int(each) if each.isdigit() else each for each in arguments))
+            COMMANDS[verb](
+                self, *(int(argument) if argument.isdigit() else argument for argument in arguments)
+            )
         items = []
         for (source, text), when in self.sent_frames.items():
             targets = dict.fromkeys(str(target) for _, target in when)
@@ -159,10 +161,10 @@ INITIAL_STATUS = {"of vip": "held by nobody", "of calls": "0"}
 
 
 def put(
-    talk: TranscriptCluster, node: int, key: str, many: int = 1, size: int = 1, later: int = 0
+    cluster: TranscriptCluster, node: int, key: str, many: int = 1, size: int = 1, later: int = 0
 ) -> None:
     for number in range(many):
-        talk.put(node, b"%b%d" % (key.encode(), number), bytes(size), later)
+        cluster.put(node, b"%b%d" % (key.encode(), number), bytes(size), later)
 
 
 COMMANDS: dict[str, Callable[..., object]] = {
@@ -202,7 +204,7 @@ COMMANDS: dict[str, Callable[..., object]] = {
 def play_transcript(nodes: str, *lines: str) -> str:
     """Run a transcript's commands and return the transcript that results."""
     settings = (part.partition("=") for part in nodes.split()[1:])
-    talk = TranscriptCluster(
+    transcript = TranscriptCluster(
         int(nodes.split()[0]), **{name: int(value or 1) for name, _, value in settings}
     )
     out = [nodes]
@@ -210,11 +212,11 @@ def play_transcript(nodes: str, *lines: str) -> str:
         if not line.startswith("  "):
             out += [
                 line,
-                fill(talk.run_line(line), WIDTH, initial_indent="  ", subsequent_indent="  "),
+                fill(transcript.run_line(line), WIDTH, initial_indent="  ", subsequent_indent="  "),
             ]
-    for number, cluster in sorted(talk.clusters.items()):
+    for number, cluster in sorted(transcript.clusters.items()):
         counted = sorted((+cluster.outbox.counters).items())
-        ago = talk.wall(number) - cluster.replication.fully_replicated_until_ms
+        ago = transcript.wall(number) - cluster.replication.fully_replicated_until_ms
         settled = f"settled {ago} ms ago" if ago < WALL else "nothing settled"
         items = [f"{name} {count}" for name, count in counted] + [settled]
         out.append(f"  {number}: " + " ".join(items))

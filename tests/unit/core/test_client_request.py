@@ -60,7 +60,7 @@ class ClientScenario:
 
 
 @pytest.mark.parametrize(
-    ("method", "statuses", "told", "methods"),
+    ("method", "statuses", "results", "methods"),
     [
         ("OPTIONS", [200], [200], ["OPTIONS"]),
         ("OPTIONS", [100, 404], [404], ["OPTIONS"]),
@@ -73,13 +73,13 @@ class ClientScenario:
         ("INVITE", [180], [0], ["INVITE", "CANCEL"]),  # no final response
     ],
 )
-def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, told, methods):
+def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, results, methods):
     scenario = ClientScenario(tmp_path, method)
     scenario.send_to()
     for status in statuses:
         scenario.reply(status)
     scenario.collect(scenario.world.wait(LONG))
-    assert (scenario.statuses, scenario.received_methods) == (told, methods)
+    assert (scenario.statuses, scenario.received_methods) == (results, methods)
     assert scenario.world.remaining_state() == (0, 0, 0)
 
 

@@ -75,7 +75,7 @@ def has_transaction(flow: Flow, name: str, method: str) -> bool:
 
     Later responses are forwarded statelessly.
     """
-    requests = [one for one in flow.phones[name].received if one.is_request]
+    requests = [message for message in flow.phones[name].received if message.is_request]
     return any(flow.world.layer.find_client_transaction(one.branch, method) for one in requests)
 
 
@@ -106,7 +106,7 @@ def test_caller_gets_one_final_response_in_any_event_order(tmp_path_factory, ste
     else:
         assert len(finals) <= 1 + steps.count(("again", 0))
         assert 408 not in kinds
-        assert not any(100 < one.status < 200 for one in flow.phones["alice"].received)
+        assert not any(100 < message.status < 200 for message in flow.phones["alice"].received)
     assert 503 not in kinds
     assert flow.world.remaining_state() == (0, 0, 0)
 
@@ -246,7 +246,7 @@ def test_contact_with_registered_host_is_reached_at_nat_address(host, expected):
 
 
 @pytest.mark.parametrize(
-    ("contact", "source", "path", "is_elsewhere"),
+    ("contact", "source", "path", "is_behind_nat"),
     [
         ("sip:bob@10.0.0.7:5060", "203.0.113.8:40001", "", True),
         ("sip:bob@10.0.0.7:5060", "203.0.113.8:40001", "<sip:203.0.113.8:40001;lr>", False),
@@ -255,7 +255,7 @@ def test_contact_with_registered_host_is_reached_at_nat_address(host, expected):
     ],
 )
 def test_directly_connected_phone_behind_nat_is_reached_at_source(
-    tmp_path, contact, source, path, is_elsewhere
+    tmp_path, contact, source, path, is_behind_nat
 ):
     seen, target = (
         address("203.0.113.8:40001"),
@@ -264,7 +264,7 @@ def test_directly_connected_phone_behind_nat_is_reached_at_source(
     answer = parse(
         build_response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode())
     )
-    assert responder_nat_address(answer, target, seen) == seen.uri_target * is_elsewhere
+    assert responder_nat_address(answer, target, seen) == seen.uri_target * is_behind_nat
 
 
 def test_contact_with_public_ip_but_wrong_port_is_reached_at_source():
@@ -351,8 +351,8 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
     tries = [kit.request("INVITE", "sip:1@gw.example.net")[-1], kit.advance(4.1)[-1]]
     for _ in range(4):
         tries.append(kit.answer(tries[-1], 503)[-1])
-    assert len({each.message.branch for each in tries}) == 6
-    assert {each.header("Max-Breadth") for each in tries} == {"60"}
+    assert len({attempt.message.branch for attempt in tries}) == 6
+    assert {attempt.header("Max-Breadth") for attempt in tries} == {"60"}
 
 
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
@@ -448,10 +448,10 @@ def test_two_concurrent_relays_keep_all_lower_q_targets(tmp_path):
     for user, number, q in (("bob", 4, "0.5"), ("carol", 5, "1"), ("carol", 6, "0.5")):
         kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{number}:5060", q=q)
     contacts, sent = [], kit.request("INVITE", "sip:bob@example.com")
-    while invites := [each for each in sent if each.line.startswith("INVITE")]:
+    while invites := [datagram for datagram in sent if datagram.line.startswith("INVITE")]:
         contacts += called_hosts(invites)
-        sent = [then for each in invites for then in kit.answer(each, 486)]
-    assert sorted(each[8:9] for each in contacts) == ["2", "3", "4", "5", "6"]
+        sent = [output for invite in invites for output in kit.answer(invite, 486)]
+    assert sorted(contact[8:9] for contact in contacts) == ["2", "3", "4", "5", "6"]
     assert contacts[2] == "192.0.2.5:5060", (
         "the highest-q targets of both relays are called at once"
     )
@@ -479,8 +479,8 @@ def test_ring_on_applies_per_relay_call(tmp_path):
 def test_relay_to_empty_list_does_not_end_running_fork(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup()); request.relay([])")
     _, *invites = kit.request("INVITE", "sip:bob@example.com")
-    assert [each.message.method for each in invites] == ["INVITE", "INVITE"]
-    assert [each.line for each in kit.answer(invites[0], 180)] == ["180 Answer"]
+    assert [datagram.message.method for datagram in invites] == ["INVITE", "INVITE"]
+    assert [datagram.line for datagram in kit.answer(invites[0], 180)] == ["180 Answer"]
 
 
 @pytest.mark.parametrize(("status", "expected"), [(404, 404), (503, 500)])
@@ -507,8 +507,8 @@ def test_redirect_is_discarded_when_policy_relays_again(tmp_path, status):
 def test_redirects_of_all_branches_are_discarded_on_next_relay(tmp_path):
     kit = kit_of(tmp_path, "for _ in range(2): await request.relay(request.lookup())")
     _, *invites = kit.request("INVITE", "sip:bob@example.com")
-    again = [kit.answer(each, 302) for each in invites][-1][1:]
-    assert [kit.answer(each, 486) for each in again][-1][-1].line == "486 Answer"
+    again = [kit.answer(invite, 302) for invite in invites][-1][1:]
+    assert [kit.answer(datagram, 486) for datagram in again][-1][-1].line == "486 Answer"
 
 
 def test_outcome_is_best_response_of_concurrent_relays(tmp_path):
@@ -561,7 +561,8 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
     kit.advance(5)
     kit.answer(ringing, 180)
     cancelled = [
-        {one.to for one in kit.advance(time) if "CANCEL" in one.line} for time in (11.9, 0.2)
+        {datagram.to for datagram in kit.advance(time) if "CANCEL" in datagram.line}
+        for time in (11.9, 0.2)
     ]
     assert cancelled == [set(), {ringing.to}]
     kit.request("INVITE", "sip:bob@example.com")
@@ -572,8 +573,8 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
     ringing = kit.request("INVITE", "sip:bob@example.com")[-1]
     kit.advance(0.5)
     kit.answer(ringing, 180)
-    sent = [{one.message.branch for one in kit.advance(time)} for time in (11.9, 1.1)]
-    assert [ringing.message.branch in each for each in sent] == [False, True]
+    sent = [{datagram.message.branch for datagram in kit.advance(time)} for time in (11.9, 1.1)]
+    assert [ringing.message.branch in datagram for datagram in sent] == [False, True]
 
 
 def test_dns_failover_uses_configured_timeout(tmp_path):
@@ -721,8 +722,8 @@ def test_late_2xx_to_reinvite_is_forwarded_after_408(tmp_path: Path) -> None:
     (answer,) = kit.answer(invite, 200)
     kit.follow_up(answer, "ACK")
     again = kit.follow_up(answer, "INVITE")[-1]
-    assert "408 Request Timeout" in [each.line for each in kit.advance(4.1)]
-    assert [each.line for each in kit.answer(again, 200)] == ["200 Answer"]
+    assert "408 Request Timeout" in [datagram.line for datagram in kit.advance(4.1)]
+    assert [datagram.line for datagram in kit.answer(again, 200)] == ["200 Answer"]
 
 
 def test_relay_timeout_may_exceed_default_ring_time(tmp_path):
@@ -750,7 +751,7 @@ def test_send_request_gets_distinct_branch_per_incoming_request(tmp_path):
     datagrams = [
         request("MESSAGE", vias=v).data.replace(*c) for v, c in zip(vias, changes, strict=True)
     ]
-    assert len({kit.receive(each)[-1].message.branch for each in datagrams}) == 3
+    assert len({kit.receive(datagram)[-1].message.branch for datagram in datagrams}) == 3
 
 
 def test_call_leaves_profile_if_policy_fails_before_relay(tmp_path):
@@ -812,8 +813,8 @@ def test_last_address_gets_full_timeout_after_late_503(tmp_path):
     first = kit.request("INVITE", "sip:1@gw.example.net")[-1]
     kit.advance(3.9)
     last = kit.answer(first, 503)[-1]
-    assert {each.to for each in kit.advance(31)} == {last.to}
-    assert [each.line for each in kit.answer(last, 180)] == ["180 Answer"]
+    assert {datagram.to for datagram in kit.advance(31)} == {last.to}
+    assert [datagram.line for datagram in kit.answer(last, 180)] == ["180 Answer"]
 
 
 def test_no_dns_failover_after_relay_timeout(tmp_path):
@@ -877,13 +878,15 @@ def test_all_branches_are_cancelled_and_last_may_set_final_response(tmp_path, la
     for host in (4, 5, 6):
         kit.register("sip:bob@example.com", f"sip:bob@192.0.2.{host}:5060")
     _, *others, final = kit.request("INVITE", "sip:bob@example.com")
-    for each in (*others, final):
-        kit.answer(each, 180)
+    for datagram in (*others, final):
+        kit.answer(datagram, 180)
     sent = kit.hang_up() if last == 487 else kit.answer(final, last)
-    reasons = [each.header("Reason") for each in sent if each.line.startswith("CANCEL")]
+    reasons = [datagram.header("Reason") for datagram in sent if datagram.line.startswith("CANCEL")]
     assert reasons == ([None] * 5 if last == 487 else ['SIP;cause=600;text="Busy Everywhere"'] * 4)
-    sent = [then for each in others for then in kit.answer(each, 486)] + kit.answer(final, last)
-    assert [each.line for each in sent if each.to != final.to][-1] == expected
+    sent = [output for datagram in others for output in kit.answer(datagram, 486)] + kit.answer(
+        final, last
+    )
+    assert [datagram.line for datagram in sent if datagram.to != final.to][-1] == expected
 
 
 def test_outcome_is_best_response_of_last_relay(tmp_path):

@@ -30,7 +30,7 @@ def test_feature_subscribes_only_to_the_hooks_that_it_overrides():
     features = Features()
     trusting = features[Trusting] = Trusting()
     subscribers = {name: getattr(features, f"{name}_hooks") for name in HOOK_NAMES}
-    assert {name: found for name, found in subscribers.items() if found} == {
+    assert {name: subscribed for name, subscribed in subscribers.items() if subscribed} == {
         "is_in_trust_domain": (trusting,)
     }
 

@@ -85,7 +85,7 @@ def test_udp_fallback_tries_both_addresses_of_a_name(node):
     (sent,) = node.send_message("sip:49301@gw.example.net")
     assert sent.to == CARRIER
     full = build_response(sent.message, 503, b"Full", b"tag")
-    assert [each.to for each in node.deliver(full, CARRIER)] == [BOB]
+    assert [datagram.to for datagram in node.deliver(full, CARRIER)] == [BOB]
     (again,) = node.send_message(
         "sip:49301@gw.example.net"
     )  # UDP at once: the TCP failure is cached

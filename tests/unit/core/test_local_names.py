@@ -14,7 +14,9 @@ LISTENERS = ["192.0.2.100:5060", "[2001:db8::100]:5060", "198.51.100.1:5080"]
 
 
 def identity(*listeners: str) -> ServerIdentity:
-    return ServerIdentity([address(one) for one in listeners or LISTENERS], (b"example.com",))
+    return ServerIdentity(
+        [address(hostport) for hostport in listeners or LISTENERS], (b"example.com",)
+    )
 
 
 @pytest.mark.parametrize(
@@ -119,7 +121,8 @@ def test_via_and_route_prefixes_are_prebuilt():
 )
 def test_listener_with_route_to_destination_is_chosen(leading, preferred, listener):
     listeners = [
-        address(one) for one in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")
+        address(hostport)
+        for hostport in ("192.0.2.1:5060", "198.51.100.1:5070", "198.51.100.1:5060")
     ]
     server = ServerIdentity(listeners, (), (), listeners, lambda _: leading)
     assert server.find_listener_with_ip_route(address("203.0.113.9:5060"), preferred) == listener
@@ -137,7 +140,9 @@ def test_advertised_address_is_local():
 def test_multihomed_listener_choice_for_every_transport():
     listeners = [address("10.0.0.5:5060"), address("203.0.113.5:5060")]
     streams = tuple(
-        address_with_transport(one, transport) for transport in (TCP, TLS) for one in listeners
+        address_with_transport(listener, transport)
+        for transport in (TCP, TLS)
+        for listener in listeners
     )
     outside = 0b10 | 0b1010 << FIRST_STREAM_LISTENER_ID
     server = ServerIdentity(listeners, (), streams, (), lambda _: outside)
@@ -173,7 +178,7 @@ def test_stream_listeners_use_advertised_address():
     assert (
         server.contact_address(FIRST_STREAM_LISTENER_ID, b"") == b"203.0.113.5:5060;transport=tcp"
     )
-    assert [server.listener_by_socket[one.uri_target] for one in by_tcp] == [
+    assert [server.listener_by_socket[stream.uri_target] for stream in by_tcp] == [
         FIRST_STREAM_LISTENER_ID
     ] * 2
 
@@ -233,7 +238,9 @@ def test_our_name_aliases_are_local():
 
 
 def test_listener_of_other_address_family_is_not_chosen():
-    listeners = [address(one) for one in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")]
+    listeners = [
+        address(hostport) for hostport in ("[2001:db8::1]:5060", "192.0.2.1:5070", "192.0.2.2:5060")
+    ]
     for leading, expected in ((0b101, 2), (0b001, 1)):
         server = ServerIdentity(listeners, (), (), listeners, lambda _, routes=leading: routes)
         assert server.find_listener_with_ip_route(address("203.0.113.9:5060"), 1) == expected

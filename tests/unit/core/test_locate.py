@@ -36,7 +36,7 @@ def first() -> float:
 
 def test_next_hops_are_equal_only_if_all_fields_are():
     assert len(set(HOPS)) == len(HOPS)
-    assert [[one == other for one in HOPS].count(True) for other in HOPS] == [1] * len(HOPS)
+    assert [[hop == other for hop in HOPS].count(True) for other in HOPS] == [1] * len(HOPS)
 
 
 @pytest.mark.parametrize(

@@ -134,7 +134,7 @@ def test_request_queued_too_long_is_dropped(world, alice):
     shedder.oldest_arrival_to_reject_ns = shedder.oldest_arrival_to_serve_ns = 5_000
     data = alice.request("OPTIONS", "sip:example.com")
     world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
-    assert [one.line for one in world.collect()] == ["200 OK"]
+    assert [datagram.line for datagram in world.collect()] == ["200 OK"]
     assert world.count("sipherd:shed_late") == 1
     world.core.receive_batch([(0, ALICE.sockaddr, 0, data)])  # no arrival timestamp
     assert len(world.collect()) == 1
@@ -176,7 +176,7 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
     node = AuthWorld(tmp_path)
     phone = Phone(node, b"alice", b"wonderland")
     challenge = phone.request_challenges()[0]
-    answering = phone.authorization(challenge)
+    authorization = phone.authorization(challenge)
 
     def kind(headers: bytes) -> int:
         return classify_for_load_shedding(
@@ -184,13 +184,14 @@ def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
         )
 
     assert kind(b"") == KIND_NEW_REGISTER
-    assert kind(answering) == KIND_REGISTER_REFRESH
+    assert kind(authorization) == KIND_REGISTER_REFRESH
     assert (
-        kind(answering.replace(challenge.nonce, b"0" * len(challenge.nonce))) == KIND_NEW_REGISTER
+        kind(authorization.replace(challenge.nonce, b"0" * len(challenge.nonce)))
+        == KIND_NEW_REGISTER
     )
     assert kind(b"Authorization: Digest nonsense\r\n") == KIND_NEW_REGISTER
     node.wait(301)
-    assert kind(answering) == KIND_NEW_REGISTER, "the nonce has expired"
+    assert kind(authorization) == KIND_NEW_REGISTER, "the nonce has expired"
 
 
 def test_shedding_decision_depends_on_salt(world, alice):
@@ -199,7 +200,9 @@ def test_shedding_decision_depends_on_salt(world, alice):
     requests, decisions = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
     for salt in (1, 2):
         world.worker.load_shedder.hash_salt = salt
-        decisions.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in requests])
+        decisions.append(
+            [world.deliver(request, ALICE)[0].header("Retry-After") for request in requests]
+        )
     assert decisions[0] != decisions[1]
 
 

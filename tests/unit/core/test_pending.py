@@ -249,7 +249,7 @@ def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
     scenario = HttpGetScenario(tmp_path)
     for seconds in (1.001, 0.0001):
         scenario.lookups.start_lookup(URL, None, "", seconds, scenario.world.now)
-    assert [each.timeout_ms for each in scenario.queries] == [1_001, 1]
+    assert [query.timeout_ms for query in scenario.queries] == [1_001, 1]
     assert round_timeout(bounds.MAX_LOOKUP_SECONDS + 1) == bounds.MAX_LOOKUP_SECONDS
 
 
@@ -348,14 +348,14 @@ SCRIPT = """
 
 @pytest.fixture
 def kit(tmp_path: Path) -> Callable[[str], PolicyKit]:
-    def made(script: str) -> PolicyKit:
+    def make_kit(script: str) -> PolicyKit:
         path = tmp_path / "routing.py"
         path.write_text(textwrap.dedent(script))
-        made = PolicyKit(path)
-        made.database.script(TABLE)
-        return made
+        make_kit = PolicyKit(path)
+        make_kit.database.script(TABLE)
+        return make_kit
 
-    return made
+    return make_kit
 
 
 def test_sql_query_returns_rows(kit):
@@ -367,7 +367,7 @@ def test_sql_query_returns_rows(kit):
         ("%27%20OR%201", "200 ok 0 None None"),
     ):
         sent = harness.request("OPTIONS", f"sip:{number}@example.com")
-        assert [one.line for one in sent] == [line]
+        assert [datagram.line for datagram in sent] == [line]
     assert harness.count("sipherd:sql_queries") == 4
     harness.database.away = True
     (sent_back,) = harness.request("OPTIONS", "sip:49@example.com")

@@ -105,7 +105,7 @@ def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
     )
     assert response.line == "500 Server Internal Error"
     assert kit.count("sipherd:policy_errors") == 1
-    (log_line,) = [each for each in kit.log if each.startswith("policy failed")]
+    (log_line,) = [line for line in kit.log if line.startswith("policy failed")]
     assert f"missing await for {name.partition(',')[0]}()" in log_line
     assert kit.count("registrar:accepted_regs") == 0
 
@@ -135,7 +135,7 @@ def test_lookup_may_be_started_before_it_is_awaited(
     aor = "sip:alice@example.com"
     sent = kit.request("REGISTER", "sip:example.com", to=aor, headers=contact, password=password)
     assert sent[-1].message.status == status
-    assert not [each for each in kit.log if each.startswith("policy failed")]
+    assert not [line for line in kit.log if line.startswith("policy failed")]
 
 
 INVALID_CALLS = {

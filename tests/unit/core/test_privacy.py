@@ -183,7 +183,7 @@ def test_anonymous_uris_are_recognised(user: str) -> None:
 
 def test_anonymous_caller_realm_comes_from_first_parsable_credentials() -> None:
     digest = 'Digest username="a", realm="r", nonce="n", uri="sip:x", response="' + "0" * 32 + '"'
-    lines = "|".join(f"Proxy-Authorization: {each}" for each in ("Bearer x", digest))
+    lines = "|".join(f"Proxy-Authorization: {value}" for value in ("Bearer x", digest))
     assert credentials_realm(request(headers=lines)) == b"r"
 
 

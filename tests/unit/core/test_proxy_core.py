@@ -36,11 +36,11 @@ def test_exception_in_one_datagram_does_not_crash_worker(tmp_path):
     after = request("OPTIONS", uri="sip:example.com")
     cookie = node.worker.signer.route_cookie(after.call_id, after.from_tag).decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
-    poison = [
+    crashing = [
         request(method, uri="sip:bob@pc.example.org", headers=route, to_tag="b").data
         for method in ("ACK", "CANCEL")
     ]
-    node.core.receive_batch([(1, CALLER.sockaddr, 0, each) for each in (*poison, after.data)])
+    node.core.receive_batch([(1, CALLER.sockaddr, 0, data) for data in (*crashing, after.data)])
     responses = [(datagram.message.status, datagram.listener) for datagram in node.collect()]
     assert responses == [(500, 1), (200, 1)], "an ACK gets no response"
     assert [node.count(name) for name in ("sipherd:internal_errors", "sl:5xx_replies")] == [2, 1]
@@ -109,8 +109,8 @@ def test_non_sip_input_is_rejected_or_dropped_and_counted(tmp_path, data, respon
     node = world(tmp_path, *LISTENERS)
     # the sender listens on the port in its Via
     sent = node.deliver(data, address("192.0.2.1:40001"), 1)
-    told = [(datagram.to, datagram.listener, datagram.data[: len(response)]) for datagram in sent]
-    assert told == [(CALLER, 1, response)] * bool(response)
+    output = [(datagram.to, datagram.listener, datagram.data[: len(response)]) for datagram in sent]
+    assert output == [(CALLER, 1, response)] * bool(response)
     assert {name: n for name in COLUMN_BY_NAME if (n := node.count(name))} == dict.fromkeys(
         counted, 1
     )
@@ -139,10 +139,10 @@ def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
     sent = node.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
     assert [datagram.header("Max-Breadth") for datagram in sent] == ["30", "30"]
     our_vias = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
-    wandering = request(
+    spiralling = request(
         "ACK", uri="sip:bob@example.com", vias=("192.0.2.1;branch=z9hG4bKb", *our_vias)
     )
-    assert node.deliver(wandering.data, CALLER) == []
+    assert node.deliver(spiralling.data, CALLER) == []
 
 
 @pytest.mark.parametrize(("host", "expected"), [("203.0.113.9", "CANCEL"), ("203.0.113.8", "481")])
@@ -252,5 +252,7 @@ def test_internal_message_reaches_its_handler_intact(tmp_path):
     node, received = world(tmp_path), []
     node.worker.internal_message_handlers[7] = received.append
     datagrams = b"\7" + b"x" * 60_000, b"\x08of a later version", b""
-    node.core.receive_batch([(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, each) for each in datagrams])
+    node.core.receive_batch(
+        [(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, datagram) for datagram in datagrams]
+    )
     assert (received, node.log.events) == ([datagrams[0][1:]], [])

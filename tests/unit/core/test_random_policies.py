@@ -159,21 +159,23 @@ class RandomScenario(Phones):
 
     def final_statuses(self) -> list[int]:
         """Return the final statuses that the caller has received, without retransmissions."""
-        responses = {one.data: one.message for one in self.sent if one.to == CALLER}.values()
+        responses = {
+            datagram.data: datagram.message for datagram in self.sent if datagram.to == CALLER
+        }.values()
         return [
-            one.status for one in responses if one.status >= 200 and one.cseq_method == self.method
+            response.status
+            for response in responses
+            if response.status >= 200 and response.cseq_method == self.method
         ]
 
     def run(self) -> None:
         """Run until no events remain, then check the invariants."""
         world, timers = self.world, self.world.layer.timers
         for _ in range(10_000):  # never reached if all timers terminate
-            moments = (timers.next_deadline(), self.due[0][0] if self.due else None)
-            if not any(moments):
+            times = (timers.next_deadline(), self.due[0][0] if self.due else None)
+            if not any(times):
                 break
-            self.schedule_responses(
-                self.kit.advance(max(0, min(filter(None, moments)) - world.now))
-            )
+            self.schedule_responses(self.kit.advance(max(0, min(filter(None, times)) - world.now)))
             if self.due and self.due[0][0] <= world.now:
                 self.schedule_responses((heapq.heappop(self.due)[2]() or []) + world.collect())
         assert [event for event in world.log.events if event[0] == "error"] == []

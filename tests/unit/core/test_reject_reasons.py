@@ -269,9 +269,9 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
         EventKind.CALL: (alice, bob, source, b"kit-1"),
         EventKind.REFUSED: (bob, b"", source, b""),
     }
-    said, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
+    cause, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
     expected = [
-        HistoryEvent(kind, wall_ms, *names, *said, code=403)
+        HistoryEvent(kind, wall_ms, *names, *cause, code=403)
         for kind, names in parties_by_kind.items()
     ]
     assert kit.world.worker.log.history_events == expected
@@ -317,7 +317,7 @@ def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, from_add
         "INVITE", BOB, password="pw", headers={"From": f"<sip:{from_address}>;tag=a"}
     )
     kit.answer(kit.answer(sent[-1], 503)[-1], 404)
-    assert [(one.user, one.gateways) for one in kit.world.worker.log.history_events] == [
+    assert [(event.user, event.gateways) for event in kit.world.worker.log.history_events] == [
         (account, b"north south")
     ]
 

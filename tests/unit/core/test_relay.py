@@ -88,7 +88,7 @@ def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
     relay = relay_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
     sockets = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
     listeners = [
-        relay.select_listener(target_for(TARGET.uri, b"", each), relay.source) for each in sockets
+        relay.select_listener(target_for(TARGET.uri, b"", sock), relay.source) for sock in sockets
     ]
     assert listeners == [0, 1, 1]
     relay.outgoing_listener = 0
@@ -181,7 +181,9 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
 )
 def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, transport):
     node = world(tmp_path)
-    listeners = [address_with_transport(node.listeners[0], each) for each in (TCP, TLS, WS)]
+    listeners = [
+        address_with_transport(node.listeners[0], transport) for transport in (TCP, TLS, WS)
+    ]
     node.worker.identity = ServerIdentity(node.listeners, node.domains, tuple(listeners))
     relay = relay_of(node, request("BYE", to_tag="b"))
     target = target_for(uri)

@@ -138,11 +138,11 @@ class PathPair:
     def to_both(self, data: bytes, phone: ScriptedPhone) -> list[Message]:
         """Deliver a request to both nodes, assert equal output, and return it."""
         outputs = [
-            [one.data for one in world.deliver(data, phone.at, self.listener)]
+            [datagram.data for datagram in world.deliver(data, phone.at, self.listener)]
             for world in self.worlds
         ]
         assert outputs[0] == outputs[1]
-        return [parse(one) for one in outputs[0]]
+        return [parse(output) for output in outputs[0]]
 
     def call(self, method: str = "INVITE") -> Message:
         """Send a request to bob and return it as forwarded."""
@@ -182,7 +182,8 @@ def snapshot(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that a response may change."""
     layer = world.layer
     states = [
-        (one.state, one.datagram, one.transaction_user is None) for one in layer.all_transactions()
+        (transaction.state, transaction.datagram, transaction.transaction_user is None)
+        for transaction in layer.all_transactions()
     ]
     counts = [
         world.counters.get(counters.column_of(at)) for at in range(len(counters.COUNTER_NAMES))
@@ -266,7 +267,7 @@ def test_responses_after_cancel_are_forwarded_identically(tmp_path: Path) -> Non
     request = path_pair.call()
     path_pair.compare_paths(path_pair.build_response(request, 180, []))
     sent = path_pair.to_both(path_pair.alice.cancel(), path_pair.alice)
-    cancel = next(one for one in sent if one.is_request)
+    cancel = next(message for message in sent if message.is_request)
     assert not path_pair.compare_paths(path_pair.build_response(cancel, 200, []))
     path_pair.compare_paths(
         path_pair.build_response(request, 200, [])

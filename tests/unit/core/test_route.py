@@ -126,9 +126,9 @@ def test_request_to_server_with_route_is_not_strict_routing(tmp_path, uri):
 def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
     node = world(tmp_path, "192.0.2.100:5060", "198.51.100.1:5060")
     k = cookie_of(node, request())
-    usual = relay_of(node, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
-    remove_own_routes(usual)
-    assert usual.outgoing_listener == 1
+    single = relay_of(node, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
+    remove_own_routes(single)
+    assert single.outgoing_listener == 1
     pair = f"Route: <sip:192.0.2.100;lr;r2=on;k={k}>, <sip:198.51.100.1:5060;lr;r2=on;k={k}>"
     relay = relay_of(node, request(headers=pair))
     remove_own_routes(relay)

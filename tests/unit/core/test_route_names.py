@@ -47,7 +47,7 @@ def test_initial_request_with_preloaded_route(world, route, expected, waits):
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {route}")
     sent = world.deliver(invite, ALICE)
     if waits:
-        assert [one.line for one in sent] == ["100 Trying"]
+        assert [datagram.line for datagram in sent] == ["100 Trying"]
         for _ in range(route.count("example.net")):
             world.complete_dns_queries()
         sent = world.collect()
@@ -77,7 +77,9 @@ def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
 def test_route_with_user_or_unsupported_transport_is_not_local(world, route_uri):
     route = f"Route: <sip:{route_uri};lr>"
     invite = ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=route)
-    assert [one.line for one in world.deliver(invite, ALICE)] == ["403 Preload Route denied"]
+    assert [datagram.line for datagram in world.deliver(invite, ALICE)] == [
+        "403 Preload Route denied"
+    ]
 
 
 def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
@@ -85,7 +87,7 @@ def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
     alice = ScriptedPhone("alice", ALICE)
     invite = alice.request("INVITE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
     world.deliver(invite, ALICE)
-    assert [one.line for one in world.wait(2.1)] == ["403 Preload Route denied"]
+    assert [datagram.line for datagram in world.wait(2.1)] == ["403 Preload Route denied"]
 
 
 def test_pending_route_lookups_are_limited(world, monkeypatch):
@@ -95,7 +97,7 @@ def test_pending_route_lookups_are_limited(world, monkeypatch):
     alice = ScriptedPhone("alice", ALICE)
     for number in range(MAX_PENDING_LOOKUPS + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OUR_ROUTE}")
-        sent = [one.line for one in world.deliver(message, ALICE)]
+        sent = [datagram.line for datagram in world.deliver(message, ALICE)]
         assert sent == ["403 Preload Route denied"] * (number == MAX_PENDING_LOOKUPS)
     world.complete_dns_queries()
     assert len(world.collect()) == MAX_PENDING_LOOKUPS

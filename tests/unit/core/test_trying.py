@@ -103,5 +103,5 @@ def test_timer_does_not_keep_a_finished_request_in_memory(tmp_path):
     world = World(tmp_path, on_request)
     world.worker.trying_delay_s = 0.2
     world.deliver(ScriptedPhone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
-    assert [one.line for one in world.wait(0.15)] == ["403 Forbidden"]
-    assert [each() for each in references] == [None]
+    assert [datagram.line for datagram in world.wait(0.15)] == ["403 Forbidden"]
+    assert [reference() for reference in references] == [None]

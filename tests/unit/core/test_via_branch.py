@@ -118,14 +118,14 @@ def test_signed_fields_have_unambiguous_boundaries():
         (b"c1\0", b"a"), (b"c1", b"\0a"),
     )}  # fmt: skip
     assert len(cookies) == 7
-    aims = {
+    target_hashes = {
         signer.target_hash(b"sip:a", b"", b"", 0),
         signer.target_hash(b"sip:a", b"", b"", 1),
         signer.target_hash(b"sip:a", b"b", b"", 0),
         signer.target_hash(b"sip:a", b"", b"b", 0),
         signer.target_hash(b"sip:ab", b"", b"", 0),
     }
-    assert len(aims) == 5
+    assert len(target_hashes) == 5
 
 
 # A nonce's serial number is arbitrary; releases must agree on its layout and its MAC.
@@ -149,18 +149,18 @@ SIGNED_SAMPLES = {
 def signed_samples() -> dict[str, object]:
     """Return one sample of every signed value, computed with a fixed secret."""
     signer, call = Signer(b"a secret of the cluster"), b"c1"
-    others = [parse(invite().data.replace(b"INVITE", each)) for each in (b"ACK", b"REGISTER")]
+    others = [parse(invite().data.replace(b"INVITE", method)) for method in (b"ACK", b"REGISTER")]
     nonces = DigestNonceIssuer(
         b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node=7
     )
     hiding = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"
-    loop, aim = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
+    loop, target = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
     return {
         "branch": branch_of(signer, invite()),
-        "hashes": (loop, signer.target_hash(*aim)),
+        "hashes": (loop, signer.target_hash(*target)),
         "cookies": [signer.route_cookie(call, b"a", did) for did in (b"", b"0123456789")],
-        "tags": [signer.local_to_tag(each) for each in (invite(), *others)],
+        "tags": [signer.local_to_tag(message) for message in (invite(), *others)],
         "own": signer.via_branch_for_own_request(b"BYE 1"),
         "nonce issued at": nonces.verified_issue_time_ms(RELEASED_NONCE, b"example.com", 3, HOST),
         "twin": nonces.retransmission_hash(b"REGISTER sip:example.com", b"192.0.2.1:5060"),

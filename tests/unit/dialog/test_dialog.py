@@ -553,8 +553,8 @@ def test_oldest_deferred_changes_are_dropped_when_queue_is_full(trackers):
     for number in range(MAX_QUEUED_COMMIT_RETRIES + 1):
         store.queue_retry(partial(int, number)), store.retry_until_replicated(partial(int, number))
     assert [
-        (len(each), each[0]())
-        for each in (store.commit_retry_queue, store.changes_awaiting_replication)
+        (len(queue), queue[0]())
+        for queue in (store.commit_retry_queue, store.changes_awaiting_replication)
     ] == [(MAX_QUEUED_COMMIT_RETRIES, 1)] * 2
     store.retry_failed_commits(0.0)
     assert (len(store.commit_retry_queue), len(store.changes_awaiting_replication)) == (
@@ -743,8 +743,8 @@ def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(trackers, ha
     other_dialog = trackers.other.create(invite(), b"s:1")
     assert other_dialog.did != dialog.did
     for did in (dialog.did, other_dialog.did):
-        answering = trackers.one.match_invite(response(180), b"z9hG4bKx", did)
-        assert answering.did == did
+        matched_by_did = trackers.one.match_invite(response(180), b"z9hG4bKx", did)
+        assert matched_by_did.did == did
     assert trackers.one.match_invite(response(180, cseq=2), b"z9hG4bKx", other_dialog.did) is None
     assert trackers.one.match_invite(response(180), b"z9hG4bKother") is None
     first = trackers.one.get_dialog(dialog.key)
@@ -1023,9 +1023,11 @@ def test_oversized_rewritten_uri_is_not_stored(trackers):
 def test_dialogs_join_and_leave_profiles(trackers):
     dialogs = [trackers.confirmed(number) for number in range(5)]
     profiles = trackers.one.store.profiles
-    assert [one.join_profile(b"caller", b"alice", 3) for one in dialogs] == [True] * 3 + [False] * 2
+    assert [dialog.join_profile(b"caller", b"alice", 3) for dialog in dialogs] == [True] * 3 + [
+        False
+    ] * 2
     assert dialogs[0].join_profile(b"caller", b"alice", 1), "it is already a member"
-    assert all(one.join_profile(b"all", b"", 0) for one in dialogs)
+    assert all(dialog.join_profile(b"all", b"", 0) for dialog in dialogs)
     assert profiles.count_dialogs(b"all", None, 0) == 5
     assert (
         profiles.count_dialogs(b"caller", None, 0)
@@ -1056,7 +1058,7 @@ def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(trackers
     """A policy and a control command race. Peers reject a record with more profiles."""
     dialog, memberships = trackers.create(), [(b"caller", b"%d" % number) for number in range(8)]
     elsewhere = trackers.other.get_dialog(dialog.key)
-    assert all(elsewhere.join_profile(*each, 0) for each in memberships)
+    assert all(elsewhere.join_profile(*membership, 0) for membership in memberships)
     assert dialog.join_profile(b"caller", value, 0) == is_in
     assert (dialog.profiles(), trackers.one.store.profiles.count_dialogs(b"caller", None, 0)) == (
         memberships,
@@ -1222,13 +1224,13 @@ def test_ended_dialog_is_removed_once_no_work_is_pending(trackers):
         DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0, layout.BYE_PENDING_FLAGS
     )
     assert terminating.record().next_check_at == WALL_MS // 1_000 + 3
-    assert [store.remove_dialog_if_finished(each.key) for each in (live, ended, terminating)] == [
+    assert [store.remove_dialog_if_finished(call.key) for call in (live, ended, terminating)] == [
         False,
         True,
         False,
     ]
     assert not store.remove_dialog_if_finished(b"nobody")
-    is_removed = [trackers.one.get_dialog(each.key) is None for each in (live, ended, terminating)]
+    is_removed = [trackers.one.get_dialog(call.key) is None for call in (live, ended, terminating)]
     assert is_removed == [False, True, False]
 
 
@@ -1260,7 +1262,7 @@ def test_contact_of_2xx_replaces_early_contact(trackers):
 
 
 @pytest.mark.parametrize(
-    ("line", "is_it"),
+    ("line", "expected"),
     [
         (b"Contact: <sip:b@192.0.2.2>\r\n", True),
         (b"m: <sip:b@192.0.2.2>\r\n", True),
@@ -1274,9 +1276,9 @@ def test_contact_of_2xx_replaces_early_contact(trackers):
         (b"", False),
     ],
 )
-def test_unchanged_remote_target_is_recognised(line, is_it):
+def test_unchanged_remote_target_is_recognised(line, expected):
     data = response(200).data.replace(b"Contact: <sip:b@192.0.2.2>\r\n", line)
-    assert has_contact_uri(parse(data), b"sip:b@192.0.2.2") == is_it
+    assert has_contact_uri(parse(data), b"sip:b@192.0.2.2") == expected
 
 
 def test_gauges_track_dialog_states(trackers):
@@ -1588,8 +1590,8 @@ def test_only_gateway_channels_are_divided_between_nodes(trackers):
     """An operator's profile with the same name as a built-in one keeps its declared behaviour."""
     profiles = DialogProfiles(trackers.members, ("user",), ("parked",), uses_gateway_quotas=True)
     keys = [
-        profiles.make_table_key(*each)
-        for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))
+        profiles.make_table_key(*profile)
+        for profile in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))
     ]
     assert [profiles.add_member(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 

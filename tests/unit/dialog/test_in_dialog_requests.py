@@ -242,13 +242,13 @@ def test_first_cseq_of_callee_may_have_any_value():
 
 @pytest.mark.parametrize("seed", range(20))
 def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
-    chance = random.Random(seed)
-    direction = Direction(bool(seed % 2), chance.randrange(2**30))
+    rng = random.Random(seed)
+    direction = Direction(bool(seed % 2), rng.randrange(2**30))
     for _ in range(200):
-        if chance.random() < 0.4:
+        if rng.random() < 0.4:
             direction.generate()
         else:
-            out = direction.send(chance.choice((1, 1, 1, 7)))
+            out = direction.send(rng.choice((1, 1, 1, 7)))
             assert direction.forward(direction.sent) == out  # a retransmission keeps its CSeq
 
 

@@ -218,9 +218,9 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
         lambda at: read_leg_string(payload, layout.RECORD_HEADER_BYTES, at),
     )
     assert NextLeg(**read).colour == b"red"
-    for each in (payload, encode(DialogRecord(KEY))):
+    for encoded in (payload, encode(DialogRecord(KEY))):
         assert not is_valid_dialog_record(
-            copy_with_dialog_string(each, layout.EXTENSION_FIELDS_INDEX, b"no list")
+            copy_with_dialog_string(encoded, layout.EXTENSION_FIELDS_INDEX, b"no list")
         )
 
 

@@ -189,9 +189,9 @@ def test_call_end_survives_merge_with_higher_version(flags):
     assert dialog_record.end_reason == EndReason.UPSTREAM_BYE
     assert dialog_record.next_check_at == HUNG_UP // 1_000 + 5
     assert [leg.state for leg in dialog_record.callees] == [DialogState.DELETED] * 2
-    for one in (live, over):
-        assert CODEC.merge(both, one) is both
-        assert CODEC.merge(one, both) is both
+    for original in (live, over):
+        assert CODEC.merge(both, original) is both
+        assert CODEC.merge(original, both) is both
 
 
 @pytest.mark.parametrize("late", [0, 1])
@@ -350,12 +350,12 @@ def test_codec_reports_record_version():
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
     full = ended(flags=at.FLAG_CANCEL_CROSSED_2XX, invite_branch_hash=77)
-    grave = bytes(make_dialog_tombstone(full))
-    assert len(grave) == at.RECORD_HEADER_BYTES
-    assert CODEC.is_valid_body(grave)
-    assert is_dialog_tombstone(grave)
+    tombstone = bytes(make_dialog_tombstone(full))
+    assert len(tombstone) == at.RECORD_HEADER_BYTES
+    assert CODEC.is_valid_body(tombstone)
+    assert is_dialog_tombstone(tombstone)
     assert not is_dialog_tombstone(full)
-    left, was = decode(KEY, grave), decode(KEY, full)
+    left, was = decode(KEY, tombstone), decode(KEY, full)
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
     assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
     assert (
@@ -364,15 +364,15 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
     assert left.next_check_at == at.NO_DEADLINE
     hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_FLAG_BYE_SEEN)
-    assert CODEC.merge(grave, ended(callees=[hung_up])) is grave
+    assert CODEC.merge(tombstone, ended(callees=[hung_up])) is tombstone
 
 
 def test_tombstone_is_pruned_once_all_nodes_have_it():
-    grave = bytes(make_dialog_tombstone(ended(version=7)))
+    tombstone = bytes(make_dialog_tombstone(ended(version=7)))
     for before, is_kept in ((7, True), (8, False)):
-        assert (CODEC.remove_expired_parts(grave, 1, 10**9, 0, before) is grave) == is_kept
+        assert (CODEC.remove_expired_parts(tombstone, 1, 10**9, 0, before) is tombstone) == is_kept
         assert (
-            merge_peer_record(CODEC, None, grave, ExpiryCutoffs(1, 0, 0, before)) is grave
+            merge_peer_record(CODEC, None, tombstone, ExpiryCutoffs(1, 0, 0, before)) is tombstone
         ) == is_kept
     for other in (
         body(version=7),
@@ -647,7 +647,7 @@ def test_call_may_have_its_own_sharing_tag(untagged, tag, is_responsible):
     payload = untagged.call(tag).encoded_record
     untagged.pages[1].set_sharing_tag_state(b"vip", 1, active=True)
     assert [
-        each.store.is_responsible_for(payload) for each in (untagged.one, untagged.two)
+        node.store.is_responsible_for(payload) for node in (untagged.one, untagged.two)
     ] == is_responsible
 
 

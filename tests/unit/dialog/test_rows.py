@@ -167,9 +167,9 @@ def test_row_round_trip_with_arbitrary_content(contact, uri, name, value, v):
     record.caller.contact = contact
     row = dialog_row(record)
     assert all(len(row[column] or "") <= width for column, width in COLUMN_WIDTHS.items())
-    for each in (row, ascii_only_row(row), row | {"vars": memory(row["vars"])}):
-        assert dialog_record_from_row(each) == record
-        assert read_row_version(each) == v
+    for variant in (row, ascii_only_row(row), row | {"vars": memory(row["vars"])}):
+        assert dialog_record_from_row(variant) == record
+        assert read_row_version(variant) == v
 
 
 def memory(blob: bytes) -> bytes:

@@ -129,7 +129,7 @@ def test_each_gateway_is_tried_once_lowest_priority_value_first(table: GatewayTa
         GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
     )
     chosen = [selection.next_gateway(NOW) for _ in range(5)]
-    assert [each and each.name for each in chosen] == ["a", "b", "c", "spare", None]
+    assert [member and member.name for member in chosen] == ["a", "b", "c", "spare", None]
 
 
 def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: GatewayTable) -> None:
@@ -137,14 +137,14 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
         gateway(table, name, weight=weight, priority=rank)
         for name, weight, rank in (("a", 0, -9), ("b", 1, -9), ("c", 1, -5))
     ]
-    found = Counter[str]()
+    counts = Counter[str]()
     for _ in range(100):
         gateway_set = GatewaySet(members, ORDER_BY_WEIGHT, first_try_ignores_priority=True)
         selection = GatewaySelector(gateway_set, table, random.random, lambda gateway: 0, NOW)
         chosen = [selection.next_gateway(NOW) for _ in members]
-        found["".join(each.name for each in chosen if each)] += 1
-    assert set(found) == {"bac", "cba"}
-    assert min(found.values()) > 20
+        counts["".join(member.name for member in chosen if member)] += 1
+    assert set(counts) == {"bac", "cba"}
+    assert min(counts.values()) > 20
 
 
 def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
@@ -169,9 +169,9 @@ def test_gateway_with_zero_weight_gets_no_calls(
     selector = GatewaySelector(
         GatewaySet(members, ORDER_BY_WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW
     )
-    found = selector.next_gateway(NOW)
-    assert found is not None
-    assert found.name == chosen
+    member = selector.next_gateway(NOW)
+    assert member is not None
+    assert member.name == chosen
 
 
 def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) -> None:
@@ -212,7 +212,7 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
         selector = GatewaySelector(
             free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW
         )
-        pairs.append(tuple(each.name for each in selector.pick_two_random_gateways(members)))
+        pairs.append(tuple(member.name for member in selector.pick_two_random_gateways(members)))
     assert sorted(pairs) == sorted(permutations("abcdef", 2))
 
 
@@ -254,12 +254,12 @@ def test_resource_string_is_parsed_into_call_limits(
     assert (entry.call_limits_by_resource, entry.resource_limits) == (limits, resources)
 
 
-@pytest.mark.parametrize("place", ["192.0.2.50", "trunk.example.net:5071;Transport=tcp;x=1"])
-def test_gateway_with_sips_uri_is_reached_over_tls(place: str) -> None:
-    hostport, _, more = place.partition(";Transport=tcp")
+@pytest.mark.parametrize("host", ["192.0.2.50", "trunk.example.net:5071;Transport=tcp;x=1"])
+def test_gateway_with_sips_uri_is_reached_over_tls(host: str) -> None:
+    hostport, _, more = host.partition(";Transport=tcp")
     by_tls = f"{hostport}{more};transport=tls".encode()
     for keeps_uri in (False, True):
-        gateway = Gateway(GatewayEntry("north", f"SIPs:{place}"), 0, keeps_uri)
+        gateway = Gateway(GatewayEntry("north", f"SIPs:{host}"), 0, keeps_uri)
         target = gateway.target(b"sip:49@example.com", b"49")
         next_hop = target.received if keeps_uri else target.uri.removeprefix(b"sip:49@")
         assert next_hop == by_tls
@@ -405,7 +405,7 @@ def test_health_row_is_stable_and_reused_only_when_unclaimed(
     )
     assert health_table.failures_by_code(row) == {486: 2, 500: 1}
     others = [
-        health_table.find_or_allocate_row(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))
+        health_table.find_or_allocate_row(*claim) for claim in ((b"a", 50), (b"b", 40), (b"c", 60))
     ]
     assert sorted([row, *others]) == [0, 1, 2, 3]
     for other in others:

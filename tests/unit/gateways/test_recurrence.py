@@ -134,8 +134,8 @@ def test_recurrence_is_accurate_to_the_second(text, start, ends):
     zone = "America/Kentucky/Louisville"
     matches, second = parse_timerec(f"{zone}|{text}"), timedelta(seconds=1)
     first, last = (datetime.fromisoformat(t).replace(tzinfo=ZoneInfo(zone)) for t in (start, ends))
-    moments = (first - second, first, last - second, last)
-    assert [matches(instant.astimezone(UTC)) for instant in moments] == [False, True, True, False]
+    instants = (first - second, first, last - second, last)
+    assert [matches(instant.astimezone(UTC)) for instant in instants] == [False, True, True, False]
 
 
 @pytest.mark.parametrize("month", [1, 7])
@@ -151,7 +151,7 @@ def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
         assert all(map(parse_timerec("||||MONTHLY||||5"), day))
         once = parse_timerec(f"20251005T080000|2026{month:02}05T180000")
         nights = parse_timerec("20250330T000000|20250330T060000||DAILY")  # that night was shorter
-        assert [sum(map(each, day)) for each in (once, nights)] == [18, 6]
+        assert [sum(map(recurrence, day)) for recurrence in (once, nights)] == [18, 6]
     finally:
         monkeypatch.undo()
         time.tzset()

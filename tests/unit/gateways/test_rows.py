@@ -125,13 +125,13 @@ def test_every_column_affects_the_result(table: str, column: str) -> None:
     row = {name: values[0] for name, values in COLUMNS[table].items()}
     other = row | {column: COLUMNS[table][column][1]}
     reader = GatewayRowParser()
-    results = [reader.parse_gateway_sets(table, [each]) for each in (row, other)]
+    results = [reader.parse_gateway_sets(table, [variant]) for variant in (row, other)]
     assert not reader.errors
     assert results[0] != results[1]
 
 
 @pytest.mark.parametrize(
-    ("table", "given", "expected"),
+    ("table", "columns", "expected"),
     [
         ("dispatcher", {"destination": "sip:a"}, {"name": "ds1", "priority": 0}),
         (
@@ -143,12 +143,12 @@ def test_every_column_affects_the_result(table: str, column: str) -> None:
     ],
 )
 def test_omitted_columns_get_opensips_defaults(
-    table: str, given: dict[str, str], expected: dict[str, Any]
+    table: str, columns: dict[str, str], expected: dict[str, Any]
 ) -> None:
     schema = METADATA.tables[table]
     with create_engine("sqlite://").begin() as connection:
         schema.create(connection)
-        connection.execute(schema.insert().values(given))
+        connection.execute(schema.insert().values(columns))
         (row,) = connection.execute(schema.select()).mappings()
     assert only_gateway(table, dict(row)) == GatewayEntry(uri="sip:a", number=1, **expected)
 
@@ -526,8 +526,8 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
     gateway = Gateway(entry, 0)
     expected = (*numbers, "uri", "prefix", "socket", "attrs", "username", "password", "our_name")
     for name in expected:
-        actual, said = getattr(gateway, name), getattr(entry, name)
-        assert (actual.decode() if isinstance(actual, bytes) else actual) == said
+        actual, configured = getattr(gateway, name), getattr(entry, name)
+        assert (actual.decode() if isinstance(actual, bytes) else actual) == configured
 
 
 def test_dispatcher_gateways_are_ordered_by_priority() -> None:

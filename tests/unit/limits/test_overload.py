@@ -87,8 +87,8 @@ class Queue:
                     == VERDICT_ADMIT
                 ):
                     self.waiting += ITERATION_S * load / 10
-            standing = self.waiting = max(self.waiting - ITERATION_S, 0.0)
-            self.shedder.observe_queue_delay(self.waiting, standing, self.now)
+            standing_delay = self.waiting = max(self.waiting - ITERATION_S, 0.0)
+            self.shedder.observe_queue_delay(self.waiting, standing_delay, self.now)
             delays.append(self.waiting)
         return delays
 
@@ -140,8 +140,10 @@ def test_maximum_pressure_sheds_all_new_requests():
 def test_nothing_is_shed_without_a_standing_queue():
     load_shedder = shedder()
     for number in range(1_000):
-        standing = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
-        load_shedder.observe_queue_delay(1.0, standing, number * ITERATION_S)
+        standing_delay = (
+            1.0 if number % 10 else 0.0
+        )  # bursts that are over within a tenth of a second
+        load_shedder.observe_queue_delay(1.0, standing_delay, number * ITERATION_S)
     assert load_shedder.shed_fraction == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
         load_shedder.observe_queue_delay(waited, 0.0, 1_001 * ITERATION_S)
@@ -160,8 +162,8 @@ def test_pressure_follows_the_delay_and_its_change_and_then_decays():
         *((0.03, 0, True), (0.03, first, True), (0.03, first + rise, True)),
         *((0.03, first + 2 * rise, True), (0.0, left, True), (0.0, 0.93 * left - 0.0125, True)),
     ]
-    for number, (standing, pressure, is_active) in enumerate(steps, 1):
-        load_shedder.observe_queue_delay(standing, standing, number / 10)
+    for number, (standing_delay, pressure, is_active) in enumerate(steps, 1):
+        load_shedder.observe_queue_delay(standing_delay, standing_delay, number / 10)
         assert (load_shedder.shed_fraction, load_shedder.is_shedding) == (
             pytest.approx(pressure),
             is_active,
@@ -253,18 +255,18 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     load_shedder.set_age_cutoffs(0.2, 0.2, 10**12)
     assert load_shedder.oldest_arrival_to_serve_ns == 10**12 - 50_000_000
     assert load_shedder.oldest_arrival_to_reject_ns == 0
-    fates = []
+    verdicts = []
     for age_ms in (0, 49, 51, 400):
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
-        fates.append(load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF))
+        verdicts.append(load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF))
         assert load_shedder.decide_admission(KIND_ESTABLISHED_CALL, 0xFFFFFFFF) == VERDICT_ADMIT
-    assert fates == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
+    assert verdicts == [VERDICT_ADMIT, VERDICT_ADMIT, VERDICT_REJECT, VERDICT_REJECT]
     load_shedder.classify_message_age(0)  # unknown arrival time
     assert load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF) == VERDICT_ADMIT
     load_shedder.set_age_cutoffs(0.6, 0.6, 10**12)
-    for age_ms, fate in ((450, VERDICT_REJECT), (550, VERDICT_DROP)):
+    for age_ms, verdict in ((450, VERDICT_REJECT), (550, VERDICT_DROP)):
         load_shedder.classify_message_age(10**12 - age_ms * 10**6)
-        assert load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF) == fate
+        assert load_shedder.decide_admission(KIND_NEW_INVITE, 0xFFFFFFFF) == verdict
     load_shedder.set_age_cutoffs(0.0, 0.0, 10**12)
     assert not load_shedder.is_too_old_to_serve
     assert not load_shedder.is_too_old_to_reject
@@ -287,8 +289,8 @@ def test_a_long_pause_counts_as_a_short_one():
 
 def test_one_long_interval_is_not_a_standing_queue():
     load_shedder = shedder()
-    for number, standing in enumerate((0.0, 0.1, 0.0)):
-        load_shedder.observe_queue_delay(standing, standing, 1.0 + number * 0.06)
+    for number, standing_delay in enumerate((0.0, 0.1, 0.0)):
+        load_shedder.observe_queue_delay(standing_delay, standing_delay, 1.0 + number * 0.06)
         assert load_shedder.shed_fraction == 0
 
 

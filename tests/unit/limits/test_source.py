@@ -64,7 +64,7 @@ def test_trusted_networks():
     assert parse_source_key("10.0.0.1") not in TrustedNetworks([])
     mapped = TrustedNetworks([ipaddress.ip_network("::ffff:10.0.0.0/104")])
     is_trusted = [
-        parse_source_key(each) in mapped for each in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")
+        parse_source_key(ip) in mapped for ip in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")
     ]
     assert is_trusted == [True, True, False, False]
     assert parse_source_key("::1") in TrustedNetworks([ipaddress.ip_network("::1/128")])

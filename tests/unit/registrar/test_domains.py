@@ -204,7 +204,7 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
     registrar.version_clock = HybridClock()  # as in another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
     moved = registrar.bindings(registrar.rules.domains.aor_key_for_uri(uri))
-    assert [each.version >> 16 for each in moved] == [NOW * 1000] * 2
+    assert [binding.version >> 16 for binding in moved] == [NOW * 1000] * 2
     result = registrar.register(contact(1), **phone, cseq=6)
     assert sorted(registrar.contacts(result.aor)) == [
         b"sip:alice@198.51.100.1",

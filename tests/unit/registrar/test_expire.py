@@ -33,12 +33,12 @@ def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
     registrar.use(node=1)
     registrar.register(b"Contact: <sip:a@h1>;expires=100")
     for node, expired_count in ((2, 0), (1, 1)):
-        horizon = BindingExpiryCutoffs(node, NOW + 110, 30, 0)
+        cutoffs = BindingExpiryCutoffs(node, NOW + 110, 30, 0)
         assert (
-            horizon.is_expired(NOW + 100, origin=1) == expired_count
+            cutoffs.is_expired(NOW + 100, origin=1) == expired_count
         )  # the event history uses this check
-        assert expire_bindings(registrar.table, AOR, horizon) == expired_count
-        assert not horizon.is_expired(0, origin=1)  # a permanent binding
+        assert expire_bindings(registrar.table, AOR, cutoffs) == expired_count
+        assert not cutoffs.is_expired(0, origin=1)  # a permanent binding
     assert standalone_expiry_cutoffs(1, NOW).is_expired(NOW, origin=1)
     assert not standalone_expiry_cutoffs(1, NOW).is_expired(NOW + 1, origin=1)
 

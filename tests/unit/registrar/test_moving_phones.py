@@ -179,7 +179,7 @@ def test_eviction_order_at_max_contacts(registrar, when_full, phones, left, paus
         if pause:  # marking a contact unresponsive does not refresh it
             registrar.editor.set_unresponsive(AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000)
         result = registrar.register(line, **call, now=NOW + pause * later)
-    assert "".join(chr(each[-1]) for each in registrar.contacts()) == left
+    assert "".join(chr(uri[-1]) for uri in registrar.contacts()) == left
     full = (503, b"Retry-After: 7\r\n", AOR)
     assert ((result.status, result.headers, result.aor) == full) == (number not in left)
 

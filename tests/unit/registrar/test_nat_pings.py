@@ -30,7 +30,7 @@ class Round:
         self.pings = NatPingScheduler(registrar.table, registrar.editor, LISTENERS, cluster)
 
     def play(
-        self, seconds: float, answering: bool | bytes = True, share: int = 0, shares: int = 1
+        self, seconds: float, responding: bool | bytes = True, share: int = 0, shares: int = 1
     ) -> list[NatPing]:
         """Advance the clock in 0.1 s steps and return the pings sent."""
         sent = []
@@ -39,7 +39,7 @@ class Round:
             now = self.pings.due_pings(self.now_ms, INTERVAL, share, shares, b"c@us")
             sent += now
             for datagram, address, _ in now:
-                if answering is not True and answering != address.host:
+                if responding is not True and responding != address.host:
                     continue
                 assert self.pings.on_response(parse(datagram).branch, self.now_ms)
         return sent
@@ -75,7 +75,7 @@ def test_only_the_unresponsive_phone_of_a_user_is_marked(registrar):
         registrar.source = Address.parse(host, 40_000)
         line = b"Contact: <sip:alice@192.168.1.%d>" % number
         registrar.register(line, call_id=b"c%d" % number)
-    Round(registrar).play(5 * INTERVAL, answering=b"203.0.113.2")
+    Round(registrar).play(5 * INTERVAL, responding=b"203.0.113.2")
     assert [phone.q for phone in lookup(registrar.table, AOR, "", NOW)] == [1000, -1, -1]
 
 
@@ -86,11 +86,11 @@ def test_dead_nat_binding_does_not_remove_the_live_one_of_the_same_contact(regis
         registrar.source = Address.parse(host, 40_000)
         registrar.register(CONTACT, b"Expires: %d" % seconds, call_id=b"c%d" % seconds)
     clock, live = Round(registrar), registrar.bindings()[1]
-    sent = clock.play(6 * INTERVAL, answering=registrar.source.host)
+    sent = clock.play(6 * INTERVAL, responding=registrar.source.host)
     assert {address.hostport for _, address, _ in sent} == {b"203.0.113.1:40000", live.received}
     assert [binding.is_unresponsive for binding in registrar.bindings()] == [True, False]
     clock.now_ms = (NOW + 6_800) * 1_000
-    clock.play(6 * INTERVAL, answering=registrar.source.host)
+    clock.play(6 * INTERVAL, responding=registrar.source.host)
     assert registrar.bindings() == [live]
 
 
@@ -99,7 +99,7 @@ def test_unresponsive_push_contact_is_kept_until_it_expires(registrar):
     registrar.register(CONTACT.replace(b";ob", b";pn-provider=fcm;pn-prid=1"), b"Expires: 604800")
     clock = Round(registrar)
     clock.now_ms += 600_000 * 1_000
-    clock.play(5 * INTERVAL, answering=False)
+    clock.play(5 * INTERVAL, responding=False)
     assert [binding.is_unresponsive for binding in registrar.bindings()] == [True]
 
 
@@ -116,7 +116,7 @@ def test_unresponsive_permanent_contact_is_tried_last_but_kept(registrar):
     binding = Binding(b"sip:door@192.168.1.9")
     binding.received, binding.socket, binding.flags = b"203.0.113.1:5060", LISTENER, FLAG_BEHIND_NAT
     registrar.editor.add_binding(AOR, binding, NOW, NOW * 1_000)
-    Round(registrar).play(6 * INTERVAL, answering=False)
+    Round(registrar).play(6 * INTERVAL, responding=False)
     assert [phone.q for phone in lookup(registrar.table, AOR, "", NOW)] == [-1]
 
 
@@ -147,9 +147,11 @@ def test_pings_are_spread_evenly_and_sent_once_per_interval(registrar):
     sent = []
     for second in range(3 * INTERVAL):
         for share, clock in enumerate(clocks):
-            sent += [(second, parse(one[0]).branch) for one in clock.play(1, share=share, shares=3)]
+            sent += [
+                (second, parse(ping[0]).branch) for ping in clock.play(1, share=share, shares=3)
+            ]
     rounds = [[branch for at, branch in sent if at // INTERVAL == number] for number in (1, 2)]
-    assert [(len(each), len(set(each))) for each in rounds] == [(90, 90), (90, 90)]
+    assert [(len(pings), len(set(pings))) for pings in rounds] == [(90, 90), (90, 90)]
     each_second = Counter(at for at, _ in sent if at >= INTERVAL)
     assert max(each_second.values()) < 12  # 3 on average
 
@@ -177,18 +179,18 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     registrar.register(CONTACT)
     clock = Round(registrar)
     clock.play(INTERVAL)
-    assert len(clock.play(3 * INTERVAL, answering=False)) == 3
+    assert len(clock.play(3 * INTERVAL, responding=False)) == 3
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
-    (ping,) = clock.play(INTERVAL, answering=False)
+    (ping,) = clock.play(INTERVAL, responding=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
     assert 0 <= clock.now_ms - (registrar.bindings()[0].version >> 16) <= (INTERVAL + 1) * 1_000
     clock.pings.on_response(parse(ping[0]).branch, clock.now_ms + 2_000)
     assert registrar.bindings()[0].version >> 16 == clock.now_ms + 2_000
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
-    clock.play(4 * INTERVAL, answering=False)
+    clock.play(4 * INTERVAL, responding=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
     before = registrar.table.read_with_commit_stamp(AOR)
-    clock.play(2 * INTERVAL, answering=False)
+    clock.play(2 * INTERVAL, responding=False)
     assert registrar.table.read_with_commit_stamp(AOR) == before, "the state is written only once"
     other = Round(registrar)  # a worker that replaced this one
     other.now_ms = clock.now_ms
@@ -199,12 +201,12 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
 def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
     registrar.register(CONTACT, b"Expires: 7200")
     clock = Round(registrar)
-    clock.play(7120, answering=False)
+    clock.play(7120, responding=False)
     other = Round(registrar)  # a new worker that sees only the stored flag
     other.now_ms = clock.now_ms
-    assert len(other.play(2 * INTERVAL, answering=False)) == 2
+    assert len(other.play(2 * INTERVAL, responding=False)) == 2
     assert len(registrar.bindings()) == 1
-    assert clock.play(2 * INTERVAL, answering=False) == []
+    assert clock.play(2 * INTERVAL, responding=False) == []
     assert registrar.bindings() == []
     assert registrar.clock.last_version >> 16 > (NOW + 7120) * 1_000, (
         "the removal gets a new version for replication"
@@ -294,10 +296,10 @@ def test_locked_record_does_not_block_other_pings(registrar):
     add(registrar, AOR)
     add(registrar, b"bob@example.com")
     clock = Round(registrar)
-    clock.play(2 * INTERVAL, answering=False)
+    clock.play(2 * INTERVAL, responding=False)
     table = registrar.table
     table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
-    before = len(clock.play(5 * INTERVAL, answering=False))
+    before = len(clock.play(5 * INTERVAL, responding=False))
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))
     assert before == 10
 
@@ -305,7 +307,7 @@ def test_locked_record_does_not_block_other_pings(registrar):
 def test_locked_record_does_not_block_ping_responses(registrar):
     registrar.register(CONTACT)
     clock, table = Round(registrar), registrar.table
-    *_, (ping, _, _) = clock.play(6 * INTERVAL, answering=False)
+    *_, (ping, _, _) = clock.play(6 * INTERVAL, responding=False)
     table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
     assert clock.pings.on_response(parse(ping).branch, clock.now_ms)
     table.arena.unlock(table.stripe_lock_offset(table.hash_key(AOR)))

@@ -99,11 +99,11 @@ def test_removal_by_instance_matches_only_a_push_binding(phones):
         phones.register(
             contact(hostport, params, instance).replace(b"103", user), EXPIRES, call_id=user
         )
-    assert [each[4:5] for each in phones.contacts()] == [*lines]
+    assert [uri[4:5] for uri in phones.contacts()] == [*lines]
     phones.source = Address.parse(b"203.0.113.9", 50_000)
     removal = contact(b"10.9.9.9:5060", b";pn-provider=apns", instance)
     phones.register(removal, b"Expires: 0", call_id=b"another")
-    assert [each[4:5] for each in phones.contacts()] == [b"a", b"c"]
+    assert [uri[4:5] for uri in phones.contacts()] == [b"a", b"c"]
 
 
 def test_push_binding_can_be_removed_without_its_token(phones):

@@ -46,7 +46,7 @@ BINDINGS = st.builds(
 
 def as_record(bindings: list[Binding]) -> bytes:
     """Return a record in which each flow or contact appears once."""
-    names = {binding_key(one): one for one in bindings}
+    names = {binding_key(item): item for item in bindings}
     wildcard = names.get(WILDCARD_CONTACT)
     if wildcard is not None:
         wildcard.flags, wildcard.instance, wildcard.reg_id = TOMBSTONE_FLAG, b"", 0
@@ -60,7 +60,9 @@ RECORDS = st.lists(BINDINGS, min_size=1, max_size=4).map(as_record)
 
 def have_same_bindings(a: bytes, b: bytes) -> bool:
     """Return True if two records hold the same bindings, in any order."""
-    return sorted(encode([one]) for one in decode(a)) == sorted(encode([one]) for one in decode(b))
+    return sorted(encode([item]) for item in decode(a)) == sorted(
+        encode([item]) for item in decode(b)
+    )
 
 
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
@@ -70,7 +72,7 @@ def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     assert CODEC.merge(encode([old]), wildcard) is wildcard
     assert CODEC.merge(wildcard, encode([old])) is wildcard
     both = CODEC.merge(encode([old, new]), wildcard)
-    assert [one.contact for one in decode(both)] == [WILDCARD_CONTACT, b"sip:b"]
+    assert [item.contact for item in decode(both)] == [WILDCARD_CONTACT, b"sip:b"]
     assert CODEC.merge(both, encode([old])) is both
     assert CODEC.remove_expired_parts(both, 1, 0, 0, 6) == encode([new])
     for origin, left in ((1, 1), (2, 2)):  # for equal versions, the origin decides the order
@@ -122,7 +124,7 @@ def test_merge_is_idempotent(a, b):
 def test_merged_record_is_valid_and_loses_nothing(a, b):
     merged = CODEC.merge(a, b)
     assert CODEC.is_valid_body(merged)
-    assert CODEC.highest_version(a) == max(one.version for one in decode(a))
+    assert CODEC.highest_version(a) == max(item.version for item in decode(a))
     assert CODEC.highest_version(merged) == max(CODEC.highest_version(a), CODEC.highest_version(b))
     both: dict[bytes, tuple[int, int]] = {}
     for record in (a, b):
@@ -132,7 +134,7 @@ def test_merged_record_is_valid_and_loses_nothing(a, b):
             both[name] = max(both.get(name, (0, 0)), (one.version, one.origin))
     floor = both.get(WILDCARD_CONTACT, (0, 0))
     left = {name: version for name, version in both.items() if version >= floor}
-    versions = [(one.version, one.origin) for one in decode(merged)]
+    versions = [(item.version, item.origin) for item in decode(merged)]
     assert {binding_merge_key(merged, 8 + 56 * i): each for i, each in enumerate(versions)} == left
 
 
@@ -204,7 +206,7 @@ def test_malformed_delta_records_are_rejected():
     fewer, longer = good[:1] + b"\1" + good[2:], good[:4] + bytes([good[4] + 1]) + good[5:]
     more = good[:1] + b"\3" + good[2:]
     wrong = (delta(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, more, longer)
-    assert [CODEC.is_valid_body(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
+    assert [CODEC.is_valid_body(body) for body in (good, *wrong)] == [True] + [False] * len(wrong)
 
 
 def test_wrong_string_lengths_are_detected_on_restore():
@@ -248,7 +250,7 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
 
     def left(now_s: int, before: int) -> list[bytes]:
         remaining = CODEC.remove_expired_parts(record, 1, now_s, 5, before)
-        return [one.contact for one in decode(remaining)] if remaining else []
+        return [item.contact for item in decode(remaining)] if remaining else []
 
     assert CODEC.remove_expired_parts(record, 1, 99, 5, 7) is record
     assert left(100, 7) == [b"sip:theirs", b"sip:ever", b"sip:gone"]
@@ -259,8 +261,10 @@ def test_prune_gives_bindings_of_other_nodes_a_grace_period():
 
 def test_joining_a_peer_record_with_the_local_one():
     """Peers need the result only if it contains parts of both records."""
-    form, horizon = BindingsCodec(), (1, 102, 5, 0)
-    old, new, other = (encode([binding(*each)]) for each in ((b"a", 1), (b"a", 2), (b"b", 1)))
+    form, cutoffs = BindingsCodec(), (1, 102, 5, 0)
+    old, new, other = (
+        encode([binding(*arguments)]) for arguments in ((b"a", 1), (b"a", 2), (b"b", 1))
+    )
     both = encode([binding(b"a", 2), binding(b"b", 1)])
     own, remote = (encode([binding(origin=origin, expires=100)]) for origin in (1, 2))
     for local, received, becomes, mixed in (
@@ -272,7 +276,7 @@ def test_joining_a_peer_record_with_the_local_one():
         (None, remote, remote, False),  # another node's binding has a grace period
     ):
         assert (
-            merge_peer_record(form, local, received, horizon),
+            merge_peer_record(form, local, received, cutoffs),
             form.last_merge_used_both_records,
         ) == (
             becomes,
@@ -290,8 +294,8 @@ def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
     wildcard = encode([binding(WILDCARD_CONTACT, 8, flags=TOMBSTONE_FLAG)])
     bindings = decode(CODEC.merge(CODEC.merge(local, wildcard), remote))
     assert len(bindings) == MAX_BINDINGS
-    assert sum(not one.flags & TOMBSTONE_FLAG for one in bindings) == half
-    assert WILDCARD_CONTACT in [one.contact for one in bindings], (
+    assert sum(not item.flags & TOMBSTONE_FLAG for item in bindings) == half
+    assert WILDCARD_CONTACT in [item.contact for item in bindings], (
         "otherwise the bindings that it removed would reappear"
     )
 
@@ -299,7 +303,7 @@ def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
 def test_excess_bindings_of_equal_version_are_dropped_deterministically():
     local = encode([binding(b"sip:%03d" % n, origin=1) for n in range(200)])
     remote = encode([binding(b"sip:%03d" % n, origin=2) for n in range(200, 400)])
-    remaining = [one.contact for one in decode(CODEC.merge(local, remote))]
+    remaining = [item.contact for item in decode(CODEC.merge(local, remote))]
     assert remaining == [b"sip:%03d" % n for n in (*range(MAX_BINDINGS - 200), *range(200, 400))]
 
 
@@ -309,8 +313,8 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
     merged = CODEC.merge(encode(dead[:60] + alive), encode(dead[60:]))
     assert len(merged) <= 60_000
     bindings = decode(merged)
-    assert b"sip:me" in [one.contact for one in bindings]
-    versions = sorted(one.version for one in bindings if one.flags & TOMBSTONE_FLAG)
+    assert b"sip:me" in [item.contact for item in bindings]
+    versions = sorted(item.version for item in bindings if item.flags & TOMBSTONE_FLAG)
     assert versions[-1] == 120
     assert versions == list(range(120 - len(versions) + 1, 121))
 
@@ -319,7 +323,7 @@ def test_extension_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
     one.extensions, three.extensions = {b"colour": b"red"}, {b"colour": b"blue" * 100}
     merged = CODEC.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
-    assert [each.extensions for each in decode(merged)] == [one.extensions, {}, three.extensions]
+    assert [item.extensions for item in decode(merged)] == [one.extensions, {}, three.extensions]
     assert CODEC.is_valid_body(merged)
     without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
     assert decode(CODEC.merge(encode([without]), encode([one])))[0].extensions == one.extensions

@@ -206,7 +206,7 @@ def test_nat_expires_limits_bindings_behind_nat(registrar):
     registrar.register(C1, cseq=2)
     assert registrar.bindings()[0].expires == NOW + 3600
     registrar.register(C2 + b";q=0.3", cseq=3)  # a plain refresh
-    assert [(each.expires - NOW, each.q) for each in registrar.bindings()] == [
+    assert [(binding.expires - NOW, binding.q) for binding in registrar.bindings()] == [
         (3600, -1),
         (120, 300),
     ]
@@ -538,8 +538,8 @@ def test_lock_timeout_gives_no_response(registrar):
 
 
 def test_full_table_gives_503_and_keeps_its_records(registrar):
-    instance, come = registrar.new_registrar(), []
-    instance.on_binding_event = lambda _, expected: come.append(expected.aor)
+    instance, events = registrar.new_registrar(), []
+    instance.on_binding_event = lambda _, expected: events.append(expected.aor)
     requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]
     statuses = [
         instance.save(request, registrar.source, LISTENER, NOW * 1000).status
@@ -550,7 +550,7 @@ def test_full_table_gives_503_and_keeps_its_records(registrar):
     assert set(statuses[stored_count:]) == {503}
     assert registrar.error_counts.table_full == 500 - stored_count
     assert registrar.table.count == stored_count
-    assert come == [b"user%d@example.com" % number for number in range(stored_count)]
+    assert events == [b"user%d@example.com" % number for number in range(stored_count)]
     seen = []
     instance.on_binding_event = lambda _, expected: seen.append(registrar.contacts(expected.aor))
     another = register(C1, C2, cseq=2, to=b"<sip:user0@example.com>")

@@ -143,10 +143,10 @@ def test_record_changed_during_the_scan_is_kept(table):
         add_tombstone(table, number)
     collector = TombstoneCollector(table)
     scan = table.scan(0, 10 * CAPACITY)
-    _, stamp = table.read_with_commit_stamp(b"gone1@x")
+    _, commit_stamp = table.read_with_commit_stamp(b"gone1@x")
     live = Binding(C1)
     live.version, live.origin = 1, 7
-    assert commit_bindings(table, b"gone1@x", stamp, [live])
+    assert commit_bindings(table, b"gone1@x", commit_stamp, [live])
     collector.table = TableOverride(table, scan=lambda *_: scan)  # a stale scan result
     assert collector.scan_next_batch(2, 10) == 0
     assert table.count_aors_and_bindings() == (1, 1)

@@ -258,10 +258,10 @@ def test_live_and_removed_records_have_separate_fingerprints():
     CODEC.compute_fingerprints(encode(live.as_tombstone(version_at(NOW + 1, 1), NOW + 1)))
     assert CODEC.tombstone_fingerprint
     assert not CODEC.live_data_fingerprint
-    stamps = {
-        CODEC.fingerprints(encode(each)) for each in (live, counted(live, 1), counted(live, 2))
+    fingerprints = {
+        CODEC.fingerprints(encode(record)) for record in (live, counted(live, 1), counted(live, 2))
     }
-    assert len(stamps) == 3, "each counter state has its own fingerprint"
+    assert len(fingerprints) == 3, "each counter state has its own fingerprint"
     assert CODEC.highest_version(encode(live)) == version_at(NOW, 1)[0]
 
 

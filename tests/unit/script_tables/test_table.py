@@ -189,8 +189,8 @@ def test_corrupt_record_is_swept(bench):
     bench.records.commit(b"x\0torn", 0, b"\xff" * 40, bench.now_ms - 1, 1)
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
-    _, stamp = bench.records.read_with_commit_stamp(b"x\0whole")
-    assert commit_with_eviction(bench.records, b"x\0whole", stamp, None, bench.counters), (
+    _, commit_stamp = bench.records.read_with_commit_stamp(b"x\0whole")
+    assert commit_with_eviction(bench.records, b"x\0whole", commit_stamp, None, bench.counters), (
         "replication can still delete a record"
     )
     assert bench.records.count == 0

@@ -76,17 +76,17 @@ class InterruptingArena:
         return getattr(self.arena, name)
 
 
-def use(found: Any, arena: Any) -> None:
+def use(location: Any, arena: Any) -> None:
     """Make the table access its memory through `arena` in this process."""
-    found.arena = arena
-    if isinstance(found, LocationTable):
-        found.slabs.arena = arena
+    location.arena = arena
+    if isinstance(location, LocationTable):
+        location.slabs.arena = arena
 
 
-def interrupted(found: Any, kind: tuple[str, ...], access_number: int) -> InterruptingArena:
+def interrupted(location: Any, kind: tuple[str, ...], access_number: int) -> InterruptingArena:
     """Install an `InterruptingArena` arena on the table in this process and return it."""
-    arena = InterruptingArena(found.arena, kind, access_number)
-    use(found, arena)
+    arena = InterruptingArena(location.arena, kind, access_number)
+    use(location, arena)
     return arena
 
 
@@ -120,68 +120,70 @@ class Other:
             self.pid = 0
 
 
-def put(found: LocationTable, key: bytes, payload: bytes | None) -> None:
-    assert found.commit(key, found.read_with_commit_stamp(key)[1], payload, 1_000, 1)
+def put(location: LocationTable, key: bytes, payload: bytes | None) -> None:
+    assert location.commit(key, location.read_with_commit_stamp(key)[1], payload, 1_000, 1)
 
 
 @pytest.fixture
-def found(tmp_path: Path) -> Iterator[LocationTable]:
+def location(tmp_path: Path) -> Iterator[LocationTable]:
     location_table = LocationTable.create(str(tmp_path / "table"), 64, seed=7)
     yield location_table
     location_table.close()
 
 
 @pytest.fixture
-def other(found: LocationTable) -> Iterator[Other]:
-    process = Other(found)
+def other(location: LocationTable) -> Iterator[Other]:
+    process = Other(location)
     yield process
     if process.pid:
         os.kill(process.pid, signal.SIGKILL)
         wait(process.pid)
 
 
-def unrelated_keys(found: LocationTable) -> list[bytes]:
+def unrelated_keys(location: LocationTable) -> list[bytes]:
     """Return one key per free list, none of which shares a stripe lock with alice."""
-    names, alice_hash = (b"m%d" % number for number in range(1_000)), found.hash_key(b"alice")
+    names, alice_hash = (b"m%d" % number for number in range(1_000)), location.hash_key(b"alice")
     by_list = {
-        found.hash_key(name) & 3: name
+        location.hash_key(name) & 3: name
         for name in names
-        if (found.hash_key(name) ^ alice_hash) & found.lock_stripe_mask
+        if (location.hash_key(name) ^ alice_hash) & location.lock_stripe_mask
     }
     return list(by_list.values())
 
 
-def read(found: LocationTable) -> bytes | None:
-    return found.read_with_commit_stamp(b"alice")[0]
+def read(location: LocationTable) -> bytes | None:
+    return location.read_with_commit_stamp(b"alice")[0]
 
 
-def scan(found: LocationTable) -> bytes | None:
-    return dict(found.scan_bucket(found.hash_key(b"alice") & found.bucket_mask)).get(b"alice")
+def scan(location: LocationTable) -> bytes | None:
+    return dict(location.scan_bucket(location.hash_key(b"alice") & location.bucket_mask)).get(
+        b"alice"
+    )
 
 
 @pytest.mark.parametrize("observe", [read, scan])
 @pytest.mark.parametrize("after", [NEW, None])
-def test_reader_never_returns_another_record_from_a_reused_slot(found, other, observe, after):
+def test_reader_never_returns_another_record_from_a_reused_slot(location, other, observe, after):
     """The slot is freed and reused by another writer before the reader has copied it."""
-    arena, names, was_interrupted = found.arena, unrelated_keys(found), [True]
+    arena, names, was_interrupted = location.arena, unrelated_keys(location), [True]
 
     def meanwhile(store: int) -> None:
-        use(found, arena)
-        was_interrupted.append(other.begin(store, lambda: put(found, b"alice", after)))
+        use(location, arena)
+        was_interrupted.append(other.begin(store, lambda: put(location, b"alice", after)))
         for key in names:
-            put(found, key, FOREIGN)
+            put(location, key, FOREIGN)
 
     load = 0
     while was_interrupted:  # until the reader finishes before the interruption
         load += 1
         for store in itertools.count(1):
             for key in names:
-                put(found, key, None)
-            put(found, b"alice", OLD)
+                put(location, key, None)
+            put(location, b"alice", OLD)
             was_interrupted.clear()
-            interrupted(found, LOADS, load).interrupt = partial(meanwhile, store)
-            assert observe(found) in (OLD, after)
-            use(found, arena)
+            interrupted(location, LOADS, load).interrupt = partial(meanwhile, store)
+            assert observe(location) in (OLD, after)
+            use(location, arena)
             other.resume()
             if was_interrupted != [True]:
                 break
@@ -195,12 +197,12 @@ class AlwaysLosingArena(InterruptingArena):
         return False
 
 
-def test_reader_that_always_loses_the_race_falls_back_to_the_lock(found):
-    put(found, b"alice", OLD)
-    expected = found.read_with_commit_stamp(b"alice"), scan(found)
-    use(found, AlwaysLosingArena(found.arena, (), 0))
-    assert (found.read_with_commit_stamp(b"alice"), scan(found)) == expected
-    assert found.read_with_commit_stamp(b"bob") == (None, 0)
+def test_reader_that_always_loses_the_race_falls_back_to_the_lock(location):
+    put(location, b"alice", OLD)
+    expected = location.read_with_commit_stamp(b"alice"), scan(location)
+    use(location, AlwaysLosingArena(location.arena, (), 0))
+    assert (location.read_with_commit_stamp(b"alice"), scan(location)) == expected
+    assert location.read_with_commit_stamp(b"bob") == (None, 0)
 
 
 class AlwaysBusyArena(InterruptingArena):
@@ -228,54 +230,54 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     assert (reclaim_leaked_slots(table, 1_000_000), table.recovered_lock_count) == (4, 4)
 
 
-def test_record_written_during_a_check_is_not_reported_as_leaked(found):
+def test_record_written_during_a_check_is_not_reported_as_leaked(location):
     """One record is added after the chains were scanned; another is also removed after the
     lists.
     """
-    acquire = found.slabs.lock_free_list
+    acquire = location.slabs.lock_free_list
 
     def acquire_late(size_class: int, free_list: int) -> int:
         if free_list == 0 and size_class < 2:
-            put(found, b"bob", None if size_class else OLD)
-            put(found, b"%d" % size_class, OLD * (1 + 9 * size_class))
+            put(location, b"bob", None if size_class else OLD)
+            put(location, b"%d" % size_class, OLD * (1 + 9 * size_class))
         return int(acquire(size_class, free_list))
 
-    found.slabs.lock_free_list = acquire_late
-    report = check_table(found)
+    location.slabs.lock_free_list = acquire_late
+    report = check_table(location)
     assert (report.errors, report.leaked_slots) == ([], 0)
 
 
-@pytest.mark.parametrize("story", ["it is linked", "it is free", "another record has it"])
-def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
+@pytest.mark.parametrize("case", ["it is linked", "it is free", "another record has it"])
+def test_scavenger_never_reclaims_a_slot_in_use(location, other, case):
     """A slot seen without the lock may have changed by the time the lock is held."""
-    names, acquire = unrelated_keys(found), found.lock_stripe
+    names, acquire = unrelated_keys(location), location.lock_stripe
 
     def write() -> None:
-        put(found, b"bob", OLD)
-        if story != "it is linked":
-            put(found, b"bob", None)
-        for key in names if story == "another record has it" else ():
-            put(found, key, FOREIGN)
+        put(location, b"bob", OLD)
+        if case != "it is linked":
+            put(location, b"bob", None)
+        for key in names if case == "another record has it" else ():
+            put(location, key, FOREIGN)
 
     def acquire_late(stripe: int) -> int:
         other.resume()
         return int(acquire(stripe))
 
-    expected = {"it is linked": [b"bob"], "it is free": []}.get(story, names)
-    stands, store = True, 0
-    while stands:
+    expected = {"it is linked": [b"bob"], "it is free": []}.get(case, names)
+    was_interrupted, store = True, 0
+    while was_interrupted:
         store += 1
         for key in (b"bob", *names):
-            put(found, key, None)
-        stands = other.begin(store, write)
-        found.lock_stripe = acquire_late
-        reclaim_leaked_slots(found, 1_000_000)
-        found.lock_stripe = acquire
+            put(location, key, None)
+        was_interrupted = other.begin(store, write)
+        location.lock_stripe = acquire_late
+        reclaim_leaked_slots(location, 1_000_000)
+        location.lock_stripe = acquire
         other.resume()
-        report = check_table(found)
+        report = check_table(location)
         assert (report.errors, report.leaked_slots) == ([], 0)
         assert sorted(
-            key for key in (b"bob", *names) if found.read_with_commit_stamp(key)[0]
+            key for key in (b"bob", *names) if location.read_with_commit_stamp(key)[0]
         ) == sorted(expected)
     assert store > 10
 
@@ -294,18 +296,18 @@ def interleavings(
     for access_number in itertools.count(1):
         table, results = make(), []
 
-        def come(table: Any = table, results: list[Any] = results) -> None:
+        def run_second(table: Any = table, results: list[Any] = results) -> None:
             with suppress(LockTimeout):
                 results.append(second(table))
 
         other = type(table).from_arena(table.arena)
         table.arena.lock_wait_ns = 0
         arena = interrupted(other, ("",), access_number)
-        arena.interrupt = come
+        arena.interrupt = run_second
         result = first(other)
         is_through, arena.left = arena.left > 0, 0
         if not results:
-            come()
+            run_second()
         yield table, result, *results
         if is_through:
             break
@@ -442,7 +444,7 @@ def test_names_entered_concurrently_get_one_word_each():
             lambda: NamedSharedIntegers.create(None, 4), *actions
         ):
             assert results == [
-                {name: integers.find_offset(name) for name in each} for each in results
+                {name: integers.find_offset(name) for name in result} for result in results
             ]
 
 
@@ -510,11 +512,11 @@ def test_concurrent_reader_sees_the_old_or_the_new_state(case, reads_first):
 
 
 def known_groups(table: ProfileTable) -> Callable[[], Any]:
-    counts, known = ProfileCountTracker(table), {}
+    counts, reported = ProfileCountTracker(table), {}
 
     def observe() -> dict[bytes, int]:
-        known.update(counts.changed_counts())
-        return {key: count for key, count in known.items() if count}
+        reported.update(counts.changed_counts())
+        return {key: count for key, count in reported.items() if count}
 
     return observe
 
@@ -558,7 +560,7 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
         sources = FloodSourceTable.create(
             None, 1, sampling_interval_ms=1_000, max_datagrams_per_interval=9
         )
-        return apply_all(sources, *(partial(hear, source=each) for each in others))
+        return apply_all(sources, *(partial(hear, source=other_source) for other_source in others))
 
     def hear(sources: FloodSourceTable, source: int = banned) -> int:
         return sources.count_datagram(source, NOW)
@@ -625,11 +627,11 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
         def action(table: LocationTable) -> bool:
             for name in others:
                 put(table, name, payload)
-            return table.commit(b"alice", stamp, payload, 1_000, 1)
+            return table.commit(b"alice", commit_stamp, payload, 1_000, 1)
 
         return action
 
-    stamp, names = make().last_commit_stamp, unrelated_keys(make())
+    commit_stamp, names = make().last_commit_stamp, unrelated_keys(make())
     for table, *results in interleavings(
         make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30
     ):
@@ -645,12 +647,12 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
 @pytest.mark.parametrize("key", [b"alice", b"a" * 200])
 def test_skipped_change_entry_is_written_again(key):
     """The reader timed out on a writer that was briefly stalled."""
-    stands, access_number = True, 0
-    while stands:
+    was_interrupted, access_number = True, 0
+    while was_interrupted:
         access_number += 1
         ring = ChangeRing.create()
         reader, other = ChangeReader(ring), Other(ring)
-        stands = other.begin(
+        was_interrupted = other.begin(
             access_number, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64")
         )
         table_changes = [
@@ -690,13 +692,13 @@ def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
     assert access_number > 4
 
 
-@pytest.mark.parametrize("story", ["the first joins", "another joins", "the last leaves"])
-def test_profile_sweep_spares_a_member_that_is_joining(story):
+@pytest.mark.parametrize("case", ["the first joins", "another joins", "the last leaves"])
+def test_profile_sweep_spares_a_member_that_is_joining(case):
     """The sweep sees a claimed slot or a group without a key, and then waits for the lock."""
     key, now = b"trunk\0a", 1_000
-    before, after = {"the first joins": (0, 1), "another joins": (1, 2)}.get(story, (1, 0))
-    stands, store = True, 0
-    while stands:
+    before, after = {"the first joins": (0, 1), "another joins": (1, 2)}.get(case, (1, 0))
+    was_interrupted, store = True, 0
+    while was_interrupted:
         store += 1
         members = ProfileTable.create(None, 16, 16)
         for number in range(before):
@@ -704,7 +706,7 @@ def test_profile_sweep_spares_a_member_that_is_joining(story):
         change = members.join if after else members.remove_member
         arguments = (key, bytes([before]) * 16, 7, 0, now) if after else (key, bytes(16), now)
         other, acquire = Other(members), members._lock_stripe
-        stands = other.begin(store, partial(change, *arguments))
+        was_interrupted = other.begin(store, partial(change, *arguments))
 
         def acquire_late(hash32: int, other: Other = other, acquire: Any = acquire) -> int:
             other.resume()

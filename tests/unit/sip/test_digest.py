@@ -120,8 +120,8 @@ def test_empty_and_upper_case_responses():
 
 
 def test_dummy_ha1s_for_unknown_users_have_the_real_lengths():
-    assert [len(each) for each in DUMMY_HA1S] == [
-        len(each) for each in compute_all_ha1s(b"u", b"r", b"p")
+    assert [len(digest) for digest in DUMMY_HA1S] == [
+        len(digest) for digest in compute_all_ha1s(b"u", b"r", b"p")
     ]
 
 

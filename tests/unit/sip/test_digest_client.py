@@ -143,7 +143,7 @@ def test_second_challenge_is_a_rejection_unless_stale():
     assert credentials.accept_challenge(
         challenge_response('Digest realm="r", nonce="3", stale=TRUE')
     )
-    assert [each[b"nonce"] for each in authorization_params(credentials)] == [b"3"]
+    assert [params[b"nonce"] for params in authorization_params(credentials)] == [b"3"]
 
 
 def test_each_challenging_realm_gets_its_credentials():
@@ -179,4 +179,7 @@ def test_nonce_count_increments_per_use():
     assert credentials.accept_challenge(
         challenge_response('Digest realm="http-auth@example.org", nonce=2, qop=auth', status=407)
     )
-    assert [each[b"nc"] for each in authorization_params(credentials)] == [b"0000000b", b"00000001"]
+    assert [params[b"nc"] for params in authorization_params(credentials)] == [
+        b"0000000b",
+        b"00000001",
+    ]

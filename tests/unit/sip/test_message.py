@@ -77,7 +77,7 @@ def test_header_order_does_not_matter():
         values = [getattr(m, name) for name in FIELDS.split()]
         values += [(m.header(number), m.headers(number)) for number in range(len(h.HEADER_NAMES))]
         results.append([*values, m.from_addr.raw, m.to_addr.raw, m.via.raw, build_cancel(m)])
-    assert all(each == results[0] for each in results)
+    assert all(result == results[0] for result in results)
 
 
 @pytest.mark.parametrize("number", [-1, 64, 1000])

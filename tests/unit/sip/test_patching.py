@@ -259,7 +259,9 @@ def written(draft: BytesBuilder, pieces: list[bytes | int]) -> bytes:
 def test_draft_concatenates_pieces_in_order(first, more_pieces):
     draft = BytesBuilder()
     for pieces in (first, more_pieces):  # the second run reuses the buffer
-        expected = b"".join(one if isinstance(one, bytes) else b"%d" % one for one in pieces)
+        expected = b"".join(
+            piece if isinstance(piece, bytes) else b"%d" % piece for piece in pieces
+        )
         assert written(draft, pieces) == expected
 
 

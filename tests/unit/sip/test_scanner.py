@@ -258,10 +258,10 @@ def fast() -> dict[str, ModuleType]:
 
 def texts() -> list[bytes]:
     """Return random messages, most of them in the form that phones send."""
-    chance = random.Random(1)
+    rng = random.Random(1)
 
     def one(choices: tuple[str, ...]) -> str:
-        return chance.choice(choices[:1] * len(choices) + choices)
+        return rng.choice(choices[:1] * len(choices) + choices)
 
     messages = []
     for _ in range(3_000):
@@ -269,8 +269,8 @@ def texts() -> list[bytes]:
             one(("SIP/2.0/UDP ", "SIP/2.0/TCP ", "SIP / 2.0/UDP ", "SIP/2.0/TLS  ", "SIP/2.0/X "))
             + one(HOSTS)
             + one(PORTS)
-            + "".join(chance.sample(PARAMS[:1] * 2 + PARAMS[6:8] + PARAMS, chance.randrange(4)))
-            for _ in range(chance.choice((1, 1, 1, 2)))
+            + "".join(rng.sample(PARAMS[:1] * 2 + PARAMS[6:8] + PARAMS, rng.randrange(4)))
+            for _ in range(rng.choice((1, 1, 1, 2)))
         ]
         parties = [one(NAMES) + one(URIS) + one(TAGS) for _ in range(2)]
         via = one((", ", ",", " , ")).join(vias)
@@ -299,7 +299,7 @@ def read(module: ModuleType, data: bytes) -> object:
             if isinstance(slot, int):
                 offsets.append(at[slot])
             else:
-                offsets.append([at[each] for each in slot] if at[slot[0]] >= 0 else None)
+                offsets.append([at[index] for index in slot] if at[slot[0]] >= 0 else None)
     return offsets
 
 

@@ -74,10 +74,10 @@ def test_trigger_errors_are_classified_by_sqlstate(code, state, fault):
     connection_stub = SimpleNamespace(
         invalidated=False, connection=SimpleNamespace(driver_connection=driver)
     )
-    tell = make_engine(make_url("mysql://h/x")).dialect.dispatch.handle_error
+    on_error = make_engine(make_url("mysql://h/x")).dialect.dispatch.handle_error
     # only the last one provides an SQLSTATE
     for connection in (None, SimpleNamespace(invalidated=True), connection_stub):
-        tell(SimpleNamespace(connection=connection, original_exception=error))
+        on_error(SimpleNamespace(connection=connection, original_exception=error))
     assert classify_database_error(DBAPIError("", {}, error)) is fault
 
 
@@ -99,8 +99,8 @@ def test_sqlite_errors_are_classified(statement, fault):
         database.execute("CREATE TABLE numbers (n INTEGER PRIMARY KEY)")
         database.set_progress_handler(lambda: True, 1_000)
         *before, last = statement.split("; ")
-        for each in before:
-            database.execute(each)
+        for sql in before:
+            database.execute(sql)
         with pytest.raises(sqlite3.Error) as raised:
             database.execute(last).fetchall()
     assert classify_database_error(DBAPIError("", {}, raised.value)) is fault
@@ -125,7 +125,7 @@ def test_postgresql_sqlstates_are_classified(fault, states):
 
 def test_psycopg_errors_are_classified():
     unavailable = (psycopg.OperationalError("closed"), psycopg.errors.ConnectionTimeout("expired"))
-    assert {classify_database_error(DBAPIError("", {}, each)) for each in unavailable} == {
+    assert {classify_database_error(DBAPIError("", {}, cause)) for cause in unavailable} == {
         DatabaseErrorKind.UNAVAILABLE
     }
     assert (
@@ -176,7 +176,7 @@ def test_datetime_in_opensips_rows_uses_the_local_time_zone(tokyo):  # noqa: F81
     database_clock = clock(7_200)
     database_clock.uses_local_time = True
     assert database_clock.to_datetime_string(1_792_890_000) == "2026-10-25 10:00:00"
-    assert [database_clock.to_unix_time(each) for each in ("2026-10-25 10:00:00", None)] == [
+    assert [database_clock.to_unix_time(value) for value in ("2026-10-25 10:00:00", None)] == [
         1_792_890_000,
         0,
     ]

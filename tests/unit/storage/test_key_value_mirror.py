@@ -132,13 +132,13 @@ def test_expired_contact_is_not_resurrected(make_network, server):
     ]
 
 
-@pytest.mark.parametrize(("ahead_s", "is_believed"), [(80_000, True), (90_000, False)])
-def test_document_dated_over_a_day_ahead_is_rejected(ahead_s, is_believed, make_network, server):
+@pytest.mark.parametrize(("ahead_s", "is_accepted"), [(80_000, True), (90_000, False)])
+def test_document_dated_over_a_day_ahead_is_rejected(ahead_s, is_accepted, make_network, server):
     node = make_network().nodes[0]
     put(server, contact(b"a", -ahead_s, 3_600))
     assert node.write()
-    assert node.users() == ({"alice"} if is_believed else set())
-    assert len(node.errors) == node.counts[ids.STORAGE_ROWS_REFUSED] == (not is_believed)
+    assert node.users() == ({"alice"} if is_accepted else set())
+    assert len(node.errors) == node.counts[ids.STORAGE_ROWS_REFUSED] == (not is_accepted)
 
 
 @pytest.mark.parametrize("is_first", [True, False])
@@ -212,7 +212,7 @@ def test_full_node_does_not_remove_a_contact_it_cannot_load(make_network, server
     def stored() -> dict[bytes, int]:
         record = decode_location_document(server.primary.documents[b"alice@example.com"])
         assert record is not None
-        return {each.contact: each.cseq for each in decode(record)}
+        return {binding.contact: binding.cseq for binding in decode(record)}
 
     for _ in range(2):
         network.register(small, "alice", True, "<sip:desk@192.0.2.7>")
@@ -365,7 +365,8 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
 def test_document_version_order_depends_only_on_the_newest_contact():
     known_version = b"%016x%016x" % (5, 5)
     is_newer = [
-        has_newer_contact(b"%016x%016x" % each, known_version) for each in ((6, 0), (5, 9), (4, 9))
+        has_newer_contact(b"%016x%016x" % version, known_version)
+        for version in ((6, 0), (5, 9), (4, 9))
     ]
     assert is_newer == [True, False, False]
 
@@ -437,9 +438,9 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     }
     assert contacts == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
-    stamp = node.table.read_with_commit_stamp(ALICE)[1]
+    commit_stamp = node.table.read_with_commit_stamp(ALICE)[1]
     put(server, over, *decode(node.table.read_with_commit_stamp(ALICE)[0])), node.write()
-    assert node.table.read_with_commit_stamp(ALICE)[1] == stamp, "nothing has changed"
+    assert node.table.read_with_commit_stamp(ALICE)[1] == commit_stamp, "nothing has changed"
     started_at = time.time()
     network.register(node, "alice", False, "*"), node.write()
     assert ends[-1] >= started_at + 7_200
@@ -474,14 +475,14 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     assert node.mirror.reconcile_with_database() == 1
 
 
-@pytest.mark.parametrize("mishap", ["an older state", "lost", "lost, and noted"])
-def test_records_lost_by_the_store_are_rewritten(make_network, server, mishap):
+@pytest.mark.parametrize("fault", ["an older state", "lost", "lost, and noted"])
+def test_records_lost_by_the_store_are_rewritten(make_network, server, fault):
     node = make_network().nodes[0]
     both = contact(b"a", 9, 900), contact(b"b", 20, 900)
     put(server, *both), node.write()
-    if mishap == "an older state":
+    if fault == "an older state":
         put(server, both[0])
-    elif mishap == "lost":
+    elif fault == "lost":
         server.primary.documents.clear()
         server.primary = Contents(server.primary)  # the store was restarted
     else:

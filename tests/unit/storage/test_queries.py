@@ -49,13 +49,13 @@ def test_message_round_trips_and_truncation_is_rejected(message, encode, decode)
 
 def test_kind_and_status_numbers_match_the_released_version():
     numbers = " ".join(
-        f"{each.name}={each.value}" for kind in (QueryKind, QueryStatus) for each in kind
+        f"{member.name}={member.value}" for kind in (QueryKind, QueryStatus) for member in kind
     )
     assert set(numbers.split()) >= set(RELEASED.split())
 
 
 def test_any_column_value_converts_to_a_field():
-    fields = [column_to_field(each) for each in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
+    fields = [column_to_field(value) for value in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
     assert fields == [None, b"\xff", b" Zo\xc3\xab ", b"?", b"0"]
 
 

@@ -269,8 +269,10 @@ def test_contact_ids_are_unique_and_in_range():
     ids |= {contact_id(b"a@b%d" % n, b"sip:1") for n in range(1_000)}
     ids |= {contact_id(b"a@", b"bsip:1"), contact_id(b"a@b", b"sip:1", b"call")}
     assert len(ids) == 2_002
-    assert all(0 < each <= INT63_MASK for each in ids)
-    assert len({each >> 14 for each in contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])}) == 1
+    assert all(0 < row_id <= INT63_MASK for row_id in ids)
+    assert (
+        len({row_id >> 14 for row_id in contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])}) == 1
+    )
 
 
 def test_colliding_contacts_get_distinct_ids():
@@ -454,7 +456,7 @@ def test_rows_that_are_about_to_change_are_locked():
     statements = [
         str(select_user_contacts(lock).compile(dialect=mysql.dialect())) for lock in (False, True)
     ]
-    assert ["FOR UPDATE" in each for each in statements] == [False, True]
+    assert ["FOR UPDATE" in statement for statement in statements] == [False, True]
 
 
 FIELDS = st.lists(st.none() | st.binary(max_size=50), max_size=5)
@@ -507,9 +509,9 @@ def static_digest(source: Binding) -> int:
 
 
 def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
-    stamp = table.read_with_commit_stamp(key)[1]
+    commit_stamp = table.read_with_commit_stamp(key)[1]
     stored = list(bindings)
-    assert commit_bindings(table, key, stamp, stored)
+    assert commit_bindings(table, key, commit_stamp, stored)
 
 
 def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
@@ -562,7 +564,9 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
         )
     plan = plan_location_writes(known, table, known, NODE, str)
     assert [row[3:5] for row in plan.refresh_updates] == [(70_000, "200"), (70_000, "201")]
-    assert {each.newest_tombstone_version for each in plan.known_rows_after_write.values()} == {3}
+    assert {
+        known_rows.newest_tombstone_version for known_rows in plan.known_rows_after_write.values()
+    } == {3}
 
 
 @pytest.mark.parametrize("case", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
@@ -639,18 +643,18 @@ def test_only_changed_bindings_are_written():
 
 
 @pytest.mark.parametrize(
-    ("home", "domain", "name"),
+    ("default_domain", "domain", "name"),
     [(b"", "example.com", AOR), (b"example.com", None, b"alice"), (b"x", "example.com", b"alice")],
 )
-def test_rows_for_opensips_without_use_domain(home, domain, name):
+def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
     row_changes = compute_row_changes(
-        AOR, None, [live_binding()], str, by_call_id=False, default_domain=home
+        AOR, None, [live_binding()], str, by_call_id=False, default_domain=default_domain
     )
     assert row_changes is not None
     (row,) = row_changes.rows_to_write
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
     removal = compute_row_changes(
-        AOR, None, [removed()], str, by_call_id=False, default_domain=home
+        AOR, None, [removed()], str, by_call_id=False, default_domain=default_domain
     )
     assert removal is not None
     assert removal.rows_to_delete == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
@@ -748,9 +752,9 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
         KnownDatabaseRows((ONE, 5, TWO, 5), static_fields_digest=3, newest_tombstone_version=2),
         KnownDatabaseRows((TWO, 9, 7, 4), newest_tombstone_version=9),
     )
-    believed = union_of_known_rows(before, after)
-    assert believed.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
-    assert (believed.static_fields_digest, believed.newest_tombstone_version) == (
+    combined = union_of_known_rows(before, after)
+    assert combined.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
+    assert (combined.static_fields_digest, combined.newest_tombstone_version) == (
         DIGEST_AFTER_UNCERTAIN_COMMIT,
         2,
     )

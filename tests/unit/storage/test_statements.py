@@ -75,13 +75,13 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
     for kind in (sqlite.dialect, PGDialect, mysql.dialect):
         dialect = kind(paramstyle="named")  # independent of the installed driver
         built = [
-            each(rows, dialect.name)
-            for each in WRITES
+            build(rows, dialect.name)
+            for build in WRITES
             for rows in (LOCATION_VERSION_COLUMN, DIALOG_VERSION_COLUMN)
         ]
         built += [
-            each(dialect.name)
-            for each in (statements.update_refreshed_contact, statements.upsert_tombstone)
+            build(dialect.name)
+            for build in (statements.update_refreshed_contact, statements.upsert_tombstone)
         ]
         built += [
             statements.upsert_provisioned_state(dialect.name),
@@ -89,7 +89,7 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
         ]
         if dialect.name != "mysql":  # covered by tables.sql
             built += [CreateTable(table) for table in (schema.location, schema.acc)]
-        texts = (" ".join(str(each.compile(dialect=dialect)).split()) for each in built)
+        texts = (" ".join(str(statement.compile(dialect=dialect)).split()) for statement in built)
         lines += [f"-- {dialect.name}", *(f"{text};" for text in texts)]
     if request.config.getoption("--rewrite"):
         recorded.write_text("\n".join(lines) + "\n")

@@ -105,7 +105,9 @@ def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
 
 def test_cancel_is_retransmitted_although_its_invite_has_a_response() -> None:
     """A request without a branch is not, because its response could not be matched."""
-    invite, trying = (each.replace(b"OPTIONS", b"INVITE") % (1, 1) for each in (REQUEST, RINGING))
+    invite, trying = (
+        template.replace(b"OPTIONS", b"INVITE") % (1, 1) for template in (REQUEST, RINGING)
+    )
     with harness() as server, server.connect() as phone:
         phone.sendall(invite + CANCEL % (1, 1) + BRANCHLESS)
         server.run_iterations(2)
@@ -244,7 +246,7 @@ def test_socket_setup_failure_is_logged_once_per_reason() -> None:
         assert server.workers.unsent == [REQUEST % (1, 1)] * 3
         warnings = [(each["to"], each["reason"]) for _, each in server.log.warnings]
         received = ("Network is unreachable", "Cannot assign requested address")
-        assert warnings == [(first.hostport, each) for each in received]
+        assert warnings == [(first.hostport, message) for message in received]
         for each in (*others[:900], first, *others[900:], first):
             server.loop.log_connect_failure(each, received[1])
         assert len(server.log.warnings) == 2 + len(others) + 1

@@ -27,7 +27,7 @@ MESSAGE = HEAD + b"Content-Length: 5\r\n\r\nhello"
 
 def framed(*pieces: bytes) -> list[bytes]:
     framer = SipStreamFramer()
-    messages = [each for piece in pieces for each in framer.feed(piece)]
+    messages = [message for piece in pieces for message in framer.feed(piece)]
     assert framer.error is None
     return messages
 

@@ -11,7 +11,7 @@ LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
 
 
 @pytest.mark.parametrize(
-    ("header", "named"),
+    ("header", "expected"),
     [
         (b"PROXY TCP4 192.0.2.7 10.0.0.1 40001 5060\r\n", b"192.0.2.7:40001"),
         (b"PROXY TCP6 2001:db8::7 2001:db8::1 40001 5061\r\n", b"[2001:db8::7]:40001"),
@@ -31,7 +31,7 @@ LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
         (V2_SIGNATURE + b"\x21\x21\0\x23" + bytes(35), None),
     ],
 )
-def test_header_is_parsed_once_complete(header, named):
+def test_header_is_parsed_once_complete(header, expected):
     for end in range(min(len(header), 256)):
         assert parse_proxy_header(header[:end]) is None
     parsed = parse_proxy_header(header + b"OPTIONS sip:")
@@ -41,7 +41,7 @@ def test_header_is_parsed_once_complete(header, named):
     )
     size, source = parsed
     assert size == len(header)
-    assert (source.hostport if source else None) == named
+    assert (source.hostport if source else None) == expected
 
 
 @pytest.mark.parametrize(

@@ -40,11 +40,11 @@ def new_retransmitter(
     timers = Timers()
     resent: list[tuple[Any, bytes]] = []
 
-    def say(connection: Any, data: bytes) -> bool:
+    def resend(connection: Any, data: bytes) -> bool:
         resent.append((connection, data))
         return connection != "closed"
 
-    return timers, resent, StreamRetransmitter(timers, max_bytes, say)
+    return timers, resent, StreamRetransmitter(timers, max_bytes, resend)
 
 
 def test_request_is_retransmitted_until_it_gets_a_response():

@@ -102,7 +102,7 @@ def test_concatenated_bundle_is_accepted_in_any_order(
     pair = {"certificate": tmp_path / "all.pem"}
     tls_contexts = TlsContexts(TlsSettings.model_validate({**pair, "more": [pair]}))
     chain = tuple(der(pki / f"{name}.crt") for name in ("leaf", "middle", "root", "stray"))
-    assert [each.chain for each in tls_contexts.key_pairs] == [chain, chain]
+    assert [key_pair.chain for key_pair in tls_contexts.key_pairs] == [chain, chain]
 
 
 @pytest.mark.parametrize(
@@ -258,7 +258,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
     again = openssl("x509", "-in", pki / "leaf.crt", "-signkey", pki / "leaf.key", "-days", "0")
     (tmp_path / "old.crt").write_bytes(again)
     old = load(tmp_path / "old.crt", pki / "leaf.key")
-    assert [" expired on " in each for each in old.validity_warnings(time.time())] == [True]
+    assert [" expired on " in warning for warning in old.validity_warnings(time.time())] == [True]
     tls_contexts = load(pki / "leaf.crt", pki / "leaf.key")
     more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
@@ -279,7 +279,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
         (30 * DAY_S, ["expired on 2027-02-14: clients reject it"]),
     ):
         assert [*tls_contexts.validity_warnings(not_before + after)] == [
-            f"{pki}/leaf.crt {each}" for each in warnings
+            f"{pki}/leaf.crt {warning}" for warning in warnings
         ]
 
 

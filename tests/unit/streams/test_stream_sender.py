@@ -119,13 +119,16 @@ def test_outgoing_connection_uses_a_running_streams_process() -> None:
         address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         for port in range(5060, 5160)
     ]
-    sender, asleep = StreamSender(streams), [each.inbox.request_wakeup() for each in mailboxes]
-    sender.send_requests(
-        [(REQUEST, each, FIRST_STREAM_LISTENER_ID, None) for each in destinations], []
+    sender, asleep = (
+        StreamSender(streams),
+        [mailbox.inbox.request_wakeup() for mailbox in mailboxes],
     )
-    assert not any(each.inbox.is_empty for each in mailboxes), "two processes share the load"
+    sender.send_requests(
+        [(REQUEST, destination, FIRST_STREAM_LISTENER_ID, None) for destination in destinations], []
+    )
+    assert not any(mailbox.inbox.is_empty for mailbox in mailboxes), "two processes share the load"
     sender.send_responses([])
-    assert [is_readable(each.eventfd) for each in mailboxes] == asleep == [True, True]
+    assert [is_readable(mailbox.eventfd) for mailbox in mailboxes] == asleep == [True, True]
 
 
 def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:

@@ -223,7 +223,7 @@ def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> 
     assert server.decrypt(phone.encrypt(b"two ") + phone.encrypt(b"records")) == b"two records"
     encrypted = phone.encrypt(b"first") + phone.encrypt(bytes(70_000))
     end = 14 + int.from_bytes(encrypted[12:14], "big")  # makes the middle piece look like a record
-    received = [server.decrypt(each) for each in (encrypted[:9], encrypted[9:end])]
+    received = [server.decrypt(chunk) for chunk in (encrypted[:9], encrypted[9:end])]
     assert phone.decrypt(server.encrypt(b"meanwhile")) == b"meanwhile"
     assert b"".join(received) + server.decrypt(encrypted[end:]) == b"first" + bytes(70_000)
 

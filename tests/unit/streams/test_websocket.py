@@ -30,25 +30,25 @@ def client() -> Connection:
     return Connection(ConnectionType.CLIENT)
 
 
-def split(data: bytes, chance: random.Random) -> list[bytes]:
-    edges = sorted(chance.sample(range(len(data) + 1), min(len(data), chance.randint(0, 9))))
+def split(data: bytes, rng: random.Random) -> list[bytes]:
+    edges = sorted(rng.sample(range(len(data) + 1), min(len(data), rng.randint(0, 9))))
     edges = [0, *edges, len(data)]
     return [data[a:b] for a, b in pairwise(edges)]
 
 
 @pytest.mark.parametrize("size", SIZES)
 def test_fragmented_client_messages_are_reassembled(size):
-    chance = random.Random(size)
+    rng = random.Random(size)
     for _ in range(20):
         reader, peer = WebSocketFrameReader(), client()
-        payload = chance.randbytes(size)
+        payload = rng.randbytes(size)
         stream = b""
-        pieces = split(payload, chance)
+        pieces = split(payload, rng)
         for piece in pieces[:-1]:
             stream += peer.send(BytesMessage(piece, message_finished=False))
             stream += peer.send(Pong(b"in between"))
         stream += peer.send(BytesMessage(pieces[-1]))
-        messages = [each for part in split(stream, chance) for each in reader.feed(part)]
+        messages = [message for part in split(stream, rng) for message in reader.feed(part)]
         assert reader.close_code == 0
         assert messages == [(OPCODE_PONG, b"in between")] * (len(pieces) - 1) + [
             (OPCODE_BINARY, payload)
@@ -63,7 +63,7 @@ def test_ping_size_extremes_and_non_minimal_length_encoding():
 
 
 def test_only_valid_utf8_is_sent_as_text():
-    kinds = [choose_frame_opcode(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
+    kinds = [choose_frame_opcode(payload) for payload in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
     assert kinds == [OPCODE_TEXT, OPCODE_TEXT, OPCODE_TEXT, OPCODE_BINARY]
 
 
@@ -107,7 +107,7 @@ def test_wsproto_accepts_our_frames(size):
 def test_invalid_client_frames_are_rejected(data, fault):
     for pieces in ([data], [data[i : i + 1] for i in range(len(data))]):
         reader = WebSocketFrameReader()
-        assert [each for piece in pieces for each in reader.feed(piece)] == []
+        assert [message for piece in pieces for message in reader.feed(piece)] == []
         assert reader.close_code == fault
 
 

@@ -88,15 +88,15 @@ def test_incomplete_frame_times_out_with_going_away() -> None:
     """No Close frame is sent if the client has already disconnected."""
     with harness(transport=WS) as server:
         slow, closing = Browser(server).socket, Browser(server).socket
-        for each in (slow, closing):
-            each.sendall(b"\x81\x85\0\0\0\0he")
+        for sock in (slow, closing):
+            sock.sendall(b"\x81\x85\0\0\0\0he")
         server.run_iterations(2)
         connections = [*server.loop.connections.values()]
         closing.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         closing.close()
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (slow.recv(99), server.loop.connections) == (b"\x88\x02\x03\xe9", {})
-        assert [each.partial_message_bytes() for each in connections] == [0, 0], (
+        assert [connection.partial_message_bytes() for connection in connections] == [0, 0], (
             "buffers are released, because timers still reference the connections"
         )
         slow.close()
@@ -179,12 +179,12 @@ def test_fragmented_upgrade_request_needs_an_origin_and_a_key(
 def test_forwarded_address_is_used_only_from_trusted_proxies(lines: bytes, source: bytes) -> None:
     request = REQUEST % (1, 1)
     frame = b"\x81\xfe" + len(request).to_bytes(2, "big") + bytes(4) + request
-    for proxies, believed in ((("127.0.0.0/8",), source), ((), b"127.0.0.1")):
+    for proxies, expected in ((("127.0.0.0/8",), source), ((), b"127.0.0.1")):
         with harness(transport=WS, proxies=proxies) as server, server.connect() as browser:
             browser.sendall(HANDSHAKE + lines + b"\r\n" + frame)
             server.run_iterations()
             ((address, data),) = server.workers.messages
-            assert (address.host, address.transport, data) == (believed, WS, request)
+            assert (address.host, address.transport, data) == (expected, WS, request)
             assert address.port == browser.getsockname()[1]
 
 

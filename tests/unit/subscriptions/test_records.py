@@ -40,8 +40,11 @@ def test_subscriptions_with_same_call_id_but_other_tag_are_distinct(tmp_path):
     subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
     binding, other = watcher_named(b"1"), watcher_named(b"1")
     other.instance = subscription_id(b"1", b"another tag")
-    assert all(subscriptions.save_subscription(AOR, each, NOW * 1_000) for each in (binding, other))
-    assert {each.instance for each in subscriptions.list_subscriptions(AOR)} == {
+    assert all(
+        subscriptions.save_subscription(AOR, subscription, NOW * 1_000)
+        for subscription in (binding, other)
+    )
+    assert {subscription.instance for subscription in subscriptions.list_subscriptions(AOR)} == {
         binding.instance,
         other.instance,
     }

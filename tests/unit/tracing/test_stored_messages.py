@@ -14,11 +14,18 @@ def test_latest_messages_of_a_call_are_stored_until_purged():
     for at_us in range(1, 9):
         call_id = b"1@a.example" if at_us % 2 else b"1@b.example"
         store.store(TracedMessage(at_us, b"192.0.2.1:5060", b"192.0.2.2:5060", call_id, b"INVITE"))
-    assert [each.timestamp_us for each in store.messages_for_call(b"1@a.example", 3)] == [3, 5, 7]
+    assert [message.timestamp_us for message in store.messages_for_call(b"1@a.example", 3)] == [
+        3,
+        5,
+        7,
+    ]
     store.delete_older_than(5, 100)
-    assert [each.timestamp_us for each in store.messages_for_call(b"1@a.example", 3)] == [5, 7]
+    assert [message.timestamp_us for message in store.messages_for_call(b"1@a.example", 3)] == [
+        5,
+        7,
+    ]
     store.delete_older_than(9, 1)
-    assert [each.timestamp_us for each in store.messages_for_call(b"1@a.example", 3)] == [7]
+    assert [message.timestamp_us for message in store.messages_for_call(b"1@a.example", 3)] == [7]
 
 
 def test_long_message_is_truncated():

@@ -354,7 +354,7 @@ def test_timer_j_resends_the_last_response(status, rings):
         bench.advance_to(seconds)
         bench.receive(request("MESSAGE"))
     bench.record_sent()
-    expected = [response_message(each, "MESSAGE").data for each in (100, status)]
+    expected = [response_message(code, "MESSAGE").data for code in (100, status)]
     assert bench.sent == expected[:1] * 2 * rings + expected[1:] * 3
     assert nonzero_counters(bench) == {TransactionStat.SENT_BY_STATUS_CLASS + status // 100: 1}, (
         "no timer has retransmitted the response"
@@ -448,7 +448,7 @@ def test_a_transport_failure_is_reported_once(method, status, events):
         bench.receive(response_message(status, method))
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
     bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
-    assert bench.user.events == [(each, 0.0) for each in events]
+    assert bench.user.events == [(event, 0.0) for event in events]
     assert nonzero_counters(bench) == {}, "a transport error is not counted as a timeout"
     assert bench.empty
     assert bench.advance_to(100) == []

@@ -126,11 +126,11 @@ def test_own_branches_are_found_and_spread_evenly():
 
 
 def test_removal_from_the_middle_of_a_chain_keeps_the_other_entries():
-    table, ones = TransactionTable(16), [TransactionEntry() for _ in range(5)]
-    for one in ones:
-        table.add("BYE", b"a", one)
-    table.remove(ones[1])
-    assert table.all_entries() == [ones[4], ones[3], ones[2], ones[0]]
+    table, entries = TransactionTable(16), [TransactionEntry() for _ in range(5)]
+    for entry in entries:
+        table.add("BYE", b"a", entry)
+    table.remove(entries[1])
+    assert table.all_entries() == [entries[4], entries[3], entries[2], entries[0]]
 
 
 def test_foreign_keys_are_hashed_over_all_their_bytes():
@@ -205,14 +205,14 @@ def test_a_timer_started_by_a_timer_waits_its_own_time():
     ),
     st.lists(st.floats(0, 200), max_size=10),
 )
-def test_every_started_timer_fires_by_its_deadline(starts, looks):
+def test_every_started_timer_fires_by_its_deadline(starts, poll_times):
     timers, target = Timers(), RecordingTarget()
     starts.sort()
     for number, (now, duration) in enumerate(starts):
         timers.start(now, duration, target, number)
     deadlines = [now + duration for now, duration in starts]
     assert timers.next_deadline() == min(deadlines, default=None)
-    for now in [*sorted(looks), 1000.0]:
+    for now in [*sorted(poll_times), 1000.0]:
         timers.fire_due(now)
         fired = {number for number, _ in target.firings}
         assert fired == {number for number, deadline in enumerate(deadlines) if deadline <= now}

@@ -20,7 +20,7 @@ from workers.settings.sections import Config
 def findings(path, config=None):
     """Return the lint errors and warnings, each as "line: message"."""
     reported = lint_script(compile_script(path), load_policy(path), path, config, True)
-    return [each.removeprefix(f"{path}:") for each in reported]
+    return [finding.removeprefix(f"{path}:") for finding in reported]
 
 
 def test_reference_policy_has_no_findings(tmp_path):
@@ -49,7 +49,9 @@ def test_reference_policy_has_no_findings(tmp_path):
 )
 def test_error_is_reported_with_its_line(tmp_path, statement, message):
     reported = findings(write_policy(tmp_path, invite_handler(statement)), Config())
-    assert [each for each in reported if each.startswith("4: ") and message in each], reported
+    assert [finding for finding in reported if finding.startswith("4: ") and message in finding], (
+        reported
+    )
 
 
 def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
@@ -64,7 +66,11 @@ def test_parameter_types_follow_from_the_decorator_or_the_annotation(tmp_path):
             a.pipe("x")
     """
     reported = findings(write_policy(tmp_path, textwrap.dedent(source) + invite_handler("pass")))
-    assert [each[:2] for each in reported if "has no attribute" in each] == ["4:", "7:", "9:"]
+    assert [finding[:2] for finding in reported if "has no attribute" in finding] == [
+        "4:",
+        "7:",
+        "9:",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -110,11 +116,11 @@ def first_api_policy(tmp_path, expression):
 )
 def test_bytes_mixed_with_text_are_reported_by_check_and_by_the_kit(tmp_path, expression, capsys):
     path = first_api_policy(tmp_path, expression)
-    assert [each[:14] for each in findings(path)] == ["4: `user` is b"]
+    assert [finding[:14] for finding in findings(path)] == ["4: `user` is b"]
     kit = PolicyKit(path)
     statuses = [kit.request("INVITE", "sip:110@example.com")[-1].message.status for _ in range(2)]
     assert statuses == 2 * [404 if expression in ('user == "110"', "user in BLOCKED") else 403]
-    assert [each["at"] for each in logged(kit, "bytes mixed with text")] == [f"{path}:4"]
+    assert [fields["at"] for fields in logged(kit, "bytes mixed with text")] == [f"{path}:4"]
     assert f"{path}:4" in capsys.readouterr().err
 
 

@@ -24,7 +24,7 @@ def kit_with_options(directory, options):
 
 def selected(kit, uri=BOB):
     kit.request("INVITE", uri)
-    return [each["names"] for each in logged(kit) if "names" in each][-1]
+    return [fields["names"] for fields in logged(kit) if "names" in fields][-1]
 
 
 def test_round_robin_follows_the_weights(tmp_path):

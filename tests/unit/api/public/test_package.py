@@ -24,8 +24,8 @@ OWN = [
 
 
 def public_members(kind):
-    owners = [each for each in getattr(kind, "__mro__", [kind]) if each is not tuple]
-    members = {name: member for each in owners for name, member in vars(each).items()}
+    owners = [base for base in getattr(kind, "__mro__", [kind]) if base is not tuple]
+    members = {name: member for owner in owners for name, member in vars(owner).items()}
     return {name: member for name, member in members.items() if not name.startswith("_")}
 
 

@@ -77,7 +77,7 @@ def test_received_and_snapshot_ignore_later_changes(tmp_path):
     """
     kit = kit_for(tmp_path, invite_handler(body))
     kit.request("INVITE", BOB, headers={"Subject": "first", "Content-Type": "a/b"}, body="earlier")
-    seen = [each["all"] for each in logged(kit)]
+    seen = [fields["all"] for fields in logged(kit)]
     assert seen == [("first", "alice", b"earlier"), ("second", "carol", b"new")]
     assert logged(kit, "text") == [{"all": "INVITE"}] * 2
 
@@ -185,7 +185,10 @@ def test_selected_gateways_leave_out_one_that_is_down(tmp_path):
     kit = kit_for(tmp_path, invite_handler(body), gateways=TWO_GATEWAYS)
     kit.gateway("a", up=False)
     kit.request("INVITE", BOB)
-    assert [each["names"] for each in logged(kit)] == [["b"], ["b", "b", "None", "None", "None"]]
+    assert [fields["names"] for fields in logged(kit)] == [
+        ["b"],
+        ["b", "b", "None", "None", "None"],
+    ]
 
 
 def test_undone_header_changes_move_to_one_target(tmp_path):

@@ -146,7 +146,7 @@ def test_check_address(groups):
 def test_cidr_notation_in_ip_column(ip, mask, expected):
     address_groups = AddressGroups()
     address_groups.replace_entries([[b"1", ip, mask, b"0", b"any", None, None]])
-    assert [(each.ip, each.mask) for each in address_groups.entries] == [expected]
+    assert [(entry.ip, entry.mask) for entry in address_groups.entries] == [expected]
 
 
 @pytest.mark.parametrize(

@@ -37,27 +37,27 @@ BOB = b"sip:bob@example.com"
 
 
 @pytest.fixture
-def here(tmp_path: Path) -> AuthWorld:
+def world(tmp_path: Path) -> AuthWorld:
     return AuthWorld(tmp_path)
 
 
 @pytest.fixture
-def alice(here: AuthWorld) -> Phone:
-    return Phone(here, b"alice", b"wonderland")
+def alice(world: AuthWorld) -> Phone:
+    return Phone(world, b"alice", b"wonderland")
 
 
-def test_register_with_correct_password_succeeds(here: AuthWorld, alice: Phone) -> None:
+def test_register_with_correct_password_succeeds(world: AuthWorld, alice: Phone) -> None:
     challenges = alice.request_challenges()
     # RFC 8760: strongest first
-    assert [each.algorithm for each in challenges] == [b"SHA-256", b"MD5"]
-    assert {each.realm for each in challenges} == {b"example.com"}
-    assert not any(each.stale for each in challenges)
+    assert [challenge.algorithm for challenge in challenges] == [b"SHA-256", b"MD5"]
+    assert {challenge.realm for challenge in challenges} == {b"example.com"}
+    assert not any(challenge.stale for challenge in challenges)
     assert alice.send(headers=alice.authorization(challenges[0]))[0].status == 200
-    assert here.location.count == 1
-    assert here.count("sipherd:auth_accepted") == 1
+    assert world.location.count == 1
+    assert world.count("sipherd:auth_accepted") == 1
 
 
-def test_options_ping_to_server_is_not_challenged(here: AuthWorld, alice: Phone) -> None:
+def test_options_ping_to_server_is_not_challenged(world: AuthWorld, alice: Phone) -> None:
     """Monitors and trunks have no password and treat anything but 200 as a failure."""
     assert alice.send(b"OPTIONS", uri=b"sip:example.com")[0].status == 200
     assert alice.send(b"OPTIONS", uri=BOB)[0].status == 407
@@ -81,79 +81,79 @@ def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> 
     assert RESPONSE_HEX_LENGTHS[algorithm] in (32, 64)
 
 
-def test_unknown_user_and_wrong_password_are_indistinguishable(here: AuthWorld) -> None:
+def test_unknown_user_and_wrong_password_are_indistinguishable(world: AuthWorld) -> None:
     observed, worked = [], []
     for user in (b"alice", b"nobody"):
-        phone = Phone(here, user, b"guess")
+        phone = Phone(world, user, b"guess")
         phone.call_id = b"same"
         challenge = phone.request_challenges()[0]
         phone.send(headers=phone.authorization(challenge, nc=1))  # now both are cached
-        before = here.auth.verifier.secret_hash_count
+        before = world.auth.verifier.secret_hash_count
         response = phone.send(headers=phone.authorization(challenge, nc=2))[0]
-        worked.append(here.auth.verifier.secret_hash_count - before)
+        worked.append(world.auth.verifier.secret_hash_count - before)
         observed.append((response.status, [c._replace(nonce=b"") for c in challenges(response)]))
     assert observed[0] == observed[1]
     assert observed[0][0] == 401
     assert worked[0] == worked[1] == 1
-    assert here.count("sipherd:auth_wrong") == 4
+    assert world.count("sipherd:auth_wrong") == 4
 
 
 def test_new_password_and_new_user_take_effect_within_seconds(
-    here: AuthWorld, alice: Phone
+    world: AuthWorld, alice: Phone
 ) -> None:
     assert alice.register() == 200
-    carol = Phone(here, b"carol", b"christmas")
+    carol = Phone(world, b"carol", b"christmas")
     assert carol.register() == 401
-    here.database.users |= {b"alice": b"looking-glass", b"carol": b"christmas"}
+    world.database.users |= {b"alice": b"looking-glass", b"carol": b"christmas"}
     assert carol.register() == 401
-    here.wait(4)  # a database result this recent is not queried again
+    world.wait(4)  # a database result this recent is not queried again
     assert alice.register() == 200
-    other = Phone(here, b"alice", b"looking-glass")
+    other = Phone(world, b"alice", b"looking-glass")
     other.call_id = b"other"
     assert other.register() == 200
     assert alice.register() == 401
     assert carol.register() == 200
 
 
-def test_password_guessing_causes_limited_database_queries(here: AuthWorld, alice: Phone) -> None:
-    guessers = [Phone(here, b"user%d" % number, b"guess") for number in range(50)]
-    here.database.users |= {guesser.user: b"secret" for guesser in guessers}
+def test_password_guessing_causes_limited_database_queries(world: AuthWorld, alice: Phone) -> None:
+    guessers = [Phone(world, b"user%d" % number, b"guess") for number in range(50)]
+    world.database.users |= {guesser.user: b"secret" for guesser in guessers}
     for _ in range(3):  # the third round causes as many queries as the second
-        before = len(here.database.queries)
+        before = len(world.database.queries)
         assert [guesser.register() for guesser in guessers] == [401] * 50
-        here.wait(4)
-    assert len(here.database.queries) - before == 20
+        world.wait(4)
+    assert len(world.database.queries) - before == 20
 
 
-def test_failed_authentication_is_logged(here: AuthWorld) -> None:
+def test_failed_authentication_is_logged(world: AuthWorld) -> None:
     reported: list[str] = []
-    here.worker.features[PolicyServices].bans = SimpleNamespace(
+    world.worker.features[PolicyServices].bans = SimpleNamespace(
         count_wrong_password=reported.append
     )
     for user in (b"alice", b"Nobody"):
-        assert Phone(here, user, b"guess").register() == 401
-    guesser = Phone(here, b"alice", b"guess")
+        assert Phone(world, user, b"guess").register() == 401
+    guesser = Phone(world, b"alice", b"guess")
     guesser.call_id = b"another"
     elsewhere = guesser.authorization(
         guesser.request_challenges()[0], username=b'"alice@else.example"'
     )
     assert guesser.send(headers=elsewhere)[0].status == 401
-    logged = [fields for _, event, fields in here.log.events if event == "login refused"]
+    logged = [fields for _, event, fields in world.log.events if event == "login refused"]
     context = {"source": PHONE.host, "realm": b"example.com"}
     assert logged == [
         {**context, "user": b"alice", "reason": "wrong password"},
         {**context, "user": b"Nobody", "reason": "no such user"},
         {**context, "user": b"alice@else.example", "reason": "no such user"},
     ]
-    assert here.count("sipherd:refusals_password") == 3
+    assert world.count("sipherd:refusals_password") == 3
     assert reported == 3 * [PHONE.host.decode()], "failures count towards a ban"
 
 
-def test_forbidden_relay_attempt_is_logged(here: AuthWorld) -> None:
-    mallory = Phone(here, b"mallory", b"")
+def test_forbidden_relay_attempt_is_logged(world: AuthWorld) -> None:
+    mallory = Phone(world, b"mallory", b"")
     elsewhere = {"uri": b"sip:1@bank.example", "sender": b"sip:mallory@evil.example"}
     assert [message.status for message in mallory.send(b"MESSAGE", **elsewhere)] == [403]
-    assert here.log.events[-1] == (
+    assert world.log.events[-1] == (
         "warning",
         "request refused",
         {
@@ -195,54 +195,54 @@ def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
 # -- nonces -------------------------------------------------------------------------------------
 
 
-def test_nonce_may_be_reused_with_unused_nc(here: AuthWorld, alice: Phone) -> None:
+def test_nonce_may_be_reused_with_unused_nc(world: AuthWorld, alice: Phone) -> None:
     challenge = alice.request_challenges()[0]
     for nc in (1, 2, 3, 10, 7, 8):
         assert alice.send(headers=alice.authorization(challenge, nc=nc))[0].status == 200
-    assert here.count("sipherd:auth_challenges") == 1
+    assert world.count("sipherd:auth_challenges") == 1
 
 
-def test_replay_is_rejected_on_any_worker(here: AuthWorld, alice: Phone) -> None:
+def test_replay_is_rejected_on_any_worker(world: AuthWorld, alice: Phone) -> None:
     challenge = alice.request_challenges()[0]
     line = alice.authorization(challenge)
     assert alice.send(headers=line)[0].status == 200
     (again,) = alice.send(headers=line, contact=b"sip:thief@198.51.100.66")
     assert again.status == 401
-    assert all(each.stale for each in challenges(again))
-    here.start_worker()
+    assert all(offer.stale for offer in challenges(again))
+    world.start_worker()
     alice.source = ATTACKER
     (again,) = alice.send(headers=line, contact=b"sip:thief@198.51.100.66")
     assert again.status == 401
-    assert here.count("sipherd:auth_replays") == 2
+    assert world.count("sipherd:auth_replays") == 2
 
 
-def test_retransmission_is_not_a_replay(here: AuthWorld, alice: Phone) -> None:
+def test_retransmission_is_not_a_replay(world: AuthWorld, alice: Phone) -> None:
     line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=line)[0].status == 200
     alice.cseq -= 1
     assert alice.send(headers=line)[0].status == 200
     alice.cseq -= 1
-    here.wait(33)
+    world.wait(33)
     assert alice.send(headers=line)[0].status == 401
 
 
 @pytest.mark.parametrize(("port", "status"), [(5060, 200), (5061, 401)])
 def test_retransmission_to_another_worker_needs_same_source_port(
-    here: AuthWorld, alice: Phone, port: int, status: int
+    world: AuthWorld, alice: Phone, port: int, status: int
 ) -> None:
     line = alice.authorization(alice.request_challenges()[0])
     assert alice.send(headers=line)[0].status == 200
-    here.start_worker()
+    world.start_worker()
     alice.cseq -= 1
     alice.source = address(f"203.0.113.7:{port}")
     assert alice.send(headers=line)[0].status == status
 
 
-def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -> None:
+def test_nonce_counted_by_another_node_is_stale(world: AuthWorld, alice: Phone) -> None:
     used = []
     for node in (1, 2):
-        here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
-        here.start_worker()
+        world.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
+        world.start_worker()
         if used:
             (response,) = alice.send(headers=alice.authorization(used[0], nc=2))
             assert response.status == 401
@@ -251,64 +251,64 @@ def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -
         assert alice.send(headers=alice.authorization(used[0]))[0].status == 200
 
 
-def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
+def test_nonce_can_be_bound_to_source_ip(world: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
-    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
-    here.start_worker()
+    world.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
+    world.start_worker()
     challenge = alice.request_challenges()[0]
     for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
         alice.source = address(source)
         assert alice.send(headers=alice.authorization(challenge, nc=nc))[0].status == status
 
 
-def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
+def test_expired_nonce_is_stale(world: AuthWorld, alice: Phone) -> None:
     challenge = alice.request_challenges()[0]
-    here.wait(301)
+    world.wait(301)
     (response,) = alice.send(headers=alice.authorization(challenge))
     assert response.status == 401
     renewed = challenges(response)
-    assert all(each.stale for each in renewed)
+    assert all(offer.stale for offer in renewed)
     assert alice.send(headers=alice.authorization(renewed[0]))[0].status == 200
-    assert here.count("sipherd:auth_stale") == 1
+    assert world.count("sipherd:auth_stale") == 1
 
 
-def test_forged_nonce_gets_new_challenge(here: AuthWorld, alice: Phone) -> None:
+def test_forged_nonce_gets_new_challenge(world: AuthWorld, alice: Phone) -> None:
     challenge = alice.request_challenges()[0]
     for forged in (b"f" + challenge.nonce[1:], challenge.nonce[:-1], b""):
         (response,) = alice.send(headers=alice.authorization(challenge._replace(nonce=forged)))
-        assert (response.status, [each.stale for each in challenges(response)]) == (
+        assert (response.status, [offer.stale for offer in challenges(response)]) == (
             401,
             [False] * 2,
         )
-    assert here.database.queries == []  # no database query without a valid nonce
+    assert world.database.queries == []  # no database query without a valid nonce
 
 
-def test_failed_invite_authentication_gets_407_again(here: AuthWorld, alice: Phone) -> None:
+def test_failed_invite_authentication_gets_407_again(world: AuthWorld, alice: Phone) -> None:
     sha, md5 = alice.request_challenges(INVITE, uri=BOB)
     right = alice.authorization(sha, INVITE, target=BOB)
     assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
     wrong = [
-        Phone(here, b"alice", b"x").authorization(challenge, INVITE, target=BOB)
+        Phone(world, b"alice", b"x").authorization(challenge, INVITE, target=BOB)
         for challenge in (sha, md5)
     ]
     forged = alice.authorization(sha._replace(nonce=b"1"), INVITE, target=BOB)
     for seconds, line in ((0, right), (0, wrong[0]), (0, wrong[1]), (0, forged), (301, right)):
-        here.wait(seconds)
+        world.wait(seconds)
         assert alice.send(INVITE, line, uri=BOB)[-1].status == 407
 
 
 def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
-    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    here.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
-    here.start_worker()
-    here.auth.set_available_hashes((True, True, False))
-    here.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
-    alice = Phone(here, b"alice", b"wonderland")
+    world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    world.nonces = DigestNonceIssuer(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_nonce_to_source=True)
+    world.start_worker()
+    world.auth.set_available_hashes((True, True, False))
+    world.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
+    alice = Phone(world, b"alice", b"wonderland")
     sha, md5 = alice.request_challenges()
     assert alice.send(headers=alice.authorization(md5._replace(nonce=sha.nonce)))[0].status == 200
 
 
-def test_nonce_is_valid_for_one_realm_only(here: AuthWorld, alice: Phone) -> None:
+def test_nonce_is_valid_for_one_realm_only(world: AuthWorld, alice: Phone) -> None:
     sha, md5 = alice.request_challenges()
     crossed = alice.authorization(
         md5._replace(nonce=sha.nonce)
@@ -316,7 +316,7 @@ def test_nonce_is_valid_for_one_realm_only(here: AuthWorld, alice: Phone) -> Non
     assert alice.send(headers=crossed)[0].status == 200
     elsewhere = alice.authorization(sha._replace(realm=b"example.org"))
     assert alice.send(headers=elsewhere)[0].status == 401
-    assert here.count("sipherd:auth_wrong") == 0
+    assert world.count("sipherd:auth_wrong") == 0
 
 
 def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone) -> None:
@@ -337,65 +337,65 @@ def test_digest_uri_mismatch_is_accepted_without_check_uri(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("to", [BOB, b"sip:anonymous@example.com"])
-def test_register_for_another_users_aor_gets_403(here: AuthWorld, alice: Phone, to: bytes) -> None:
+def test_register_for_another_users_aor_gets_403(world: AuthWorld, alice: Phone, to: bytes) -> None:
     line = alice.authorization(alice.request_challenges()[0])
     (response,) = alice.send(headers=line, to=to)
     assert (response.status, response.reason) == (403, b"Forbidden auth ID")
-    assert here.location.count == 0
-    assert here.count("sipherd:auth_not_owner") == 1
+    assert world.location.count == 0
+    assert world.count("sipherd:auth_not_owner") == 1
 
 
 def test_register_for_foreign_domain_gets_404_without_challenge(
-    here: AuthWorld, alice: Phone
+    world: AuthWorld, alice: Phone
 ) -> None:
     (response,) = alice.send(uri=b"sip:example.org", to=b"sip:alice@example.org")
     assert (response.status, response.reason) == (404, b"Not Found")
-    assert here.count("sipherd:auth_challenges") == 0
+    assert world.count("sipherd:auth_challenges") == 0
 
 
-def test_user_may_register_own_aliases_and_uris(here: AuthWorld, alice: Phone) -> None:
-    here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
-    here.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
+def test_user_may_register_own_aliases_and_uris(world: AuthWorld, alice: Phone) -> None:
+    world.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
+    world.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
     challenge = alice.request_challenges()[0]
     for nc, name in enumerate((b"s%61les", b"rec%65ption", b"bob", b"smith"), 1):
         alice.call_id = name
         line = alice.authorization(challenge, nc=nc)
         messages = alice.send(headers=line, to=b"sip:%b@example.com" % name)
         assert messages[-1].status == (403 if name in (b"bob", b"smith") else 200)
-    assert here.location.count == 2
-    here.wait(4)
-    query_count = len(here.database.queries)
+    assert world.location.count == 2
+    world.wait(4)
+    query_count = len(world.database.queries)
     assert alice.send(headers=alice.authorization(challenge, nc=9), to=b"sip:sales@example.com")
-    assert len(here.database.queries) == query_count, "alias results are cached for longer"
+    assert len(world.database.queries) == query_count, "alias results are cached for longer"
 
 
-def test_digest_username_may_include_domain(here: AuthWorld, alice: Phone) -> None:
+def test_digest_username_may_include_domain(world: AuthWorld, alice: Phone) -> None:
     """The domain is case-insensitive, and the phone may have hashed the user name alone."""
-    here.database.domains = [b"example.com"]
+    world.database.domains = [b"example.com"]
     challenge = alice.request_challenges()[0]
     names = {b"alice@Example.COM": 200, b"alice@else.example": 401, b"nobody@example.com": 401}
     names[b"@example.com"] = 401
     for nc, (name, status) in enumerate(names.items(), 1):
         line = alice.authorization(challenge, nc=nc, username=b'"%b"' % name)
         assert alice.send(headers=line)[0].status == status
-    assert all(name for _, (name, _) in here.database.queries)
+    assert all(name for _, (name, _) in world.database.queries)
 
 
-def test_nonce_table_evictions_are_counted(here: AuthWorld) -> None:
-    here.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
-    here.start_worker()
-    for number in range(here.nonce_table.capacity + 1):
-        phone = Phone(here, b"alice", b"wonderland")
+def test_nonce_table_evictions_are_counted(world: AuthWorld) -> None:
+    world.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    world.start_worker()
+    for number in range(world.nonce_table.capacity + 1):
+        phone = Phone(world, b"alice", b"wonderland")
         phone.call_id = b"%d" % number
         assert phone.register() == 200
-        here.wait(1)
-    assert here.count("sipherd:nonces_evicted") == here.nonce_table.evicted_nonce_count > 0
+        world.wait(1)
+    assert world.count("sipherd:nonces_evicted") == world.nonce_table.evicted_nonce_count > 0
 
 
 def test_invite_is_authenticated_and_own_credentials_are_removed(
-    here: AuthWorld, alice: Phone
+    world: AuthWorld, alice: Phone
 ) -> None:
-    bob = Phone(here, b"bob", b"builder")
+    bob = Phone(world, b"bob", b"builder")
     bob.source = ATTACKER
     assert bob.register(contact=b"sip:bob@198.51.100.66:5060") == 200
     (message,) = alice.send(INVITE, uri=BOB, to=BOB)
@@ -408,7 +408,7 @@ def test_invite_is_authenticated_and_own_credentials_are_removed(
     first, _, rest = alice.build_request(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(
         b"\r\n"
     )
-    sent = here.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # in any header position
+    sent = world.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # in any header position
     (forwarded,) = [datagram.message for datagram in sent if datagram.to == ATTACKER]
     assert forwarded.named(b"Proxy-Authorization") == [foreign[21:-2]]
     assert forwarded.named(b"Authorization") == [b"Bearer 7"]
@@ -426,8 +426,8 @@ def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: P
     assert forwarded.named(b"Authorization") == [line[15:-2]]
 
 
-def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: AuthWorld) -> None:
-    outsider = Phone(here, b"zoe", b"")
+def test_call_from_foreign_domain_to_local_user_is_not_challenged(world: AuthWorld) -> None:
+    outsider = Phone(world, b"zoe", b"")
     messages = outsider.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
     assert messages[-1].status == 404
 
@@ -435,10 +435,10 @@ def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: AuthWorl
 # -- Multiple and unusual Authorization headers ---------------------------------------------------
 
 
-def test_strongest_credentials_for_own_realm_are_used(here: AuthWorld, alice: Phone) -> None:
+def test_strongest_credentials_for_own_realm_are_used(world: AuthWorld, alice: Phone) -> None:
     sha, md5 = alice.request_challenges()
     other = alice.authorization(sha._replace(realm=b"example.org"))
-    wrong = Phone(here, b"alice", b"wrong").authorization(md5)
+    wrong = Phone(world, b"alice", b"wrong").authorization(md5)
     right = alice.authorization(sha)
     assert alice.send(headers=other + wrong + right)[0].status == 200
     assert alice.send(headers=alice.authorization(sha, nc=2) + wrong)[0].status == 200
@@ -459,22 +459,22 @@ def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: i
     """It is never accepted with a -sess algorithm."""
     for allowed in (False, True):
         (directory := tmp_path / str(allowed)).mkdir()
-        here = AuthWorld(directory, allow_rfc2069=allowed, algorithms=(algorithm,))
-        alice = Phone(here, b"alice", b"wonderland")
+        world = AuthWorld(directory, allow_rfc2069=allowed, algorithms=(algorithm,))
+        alice = Phone(world, b"alice", b"wonderland")
         (challenge,) = alice.request_challenges()
         line = alice.authorization(challenge, qop=b"", cnonce=b"")
         is_taken = allowed and not challenge.algorithm.endswith(b"-sess")
         assert alice.send(headers=line)[0].status == (200 if is_taken else 401)
         # without nc, a nonce is valid for one request only
         assert alice.send(headers=line)[0].status == 401
-        assert here.count("sipherd:auth_replays") == is_taken
+        assert world.count("sipherd:auth_replays") == is_taken
         assert alice.send(headers=alice.authorization(challenge))[0].status == (
             401 if is_taken else 200
         )
         assert alice.send(headers=alice.authorization(challenge, nc=2))[0].status == 200
 
 
-def test_qop_that_was_not_offered_is_rejected(here: AuthWorld, alice: Phone) -> None:
+def test_qop_that_was_not_offered_is_rejected(world: AuthWorld, alice: Phone) -> None:
     line = alice.authorization(alice.request_challenges()[0], qop=b"auth-int")
     assert alice.send(headers=line)[0].status == 401
 
@@ -496,72 +496,72 @@ HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\
 
 @pytest.mark.parametrize("piece", HOSTILE)
 def test_sql_injection_in_username_is_bound_as_value_or_rejected(
-    here: AuthWorld, alice: Phone, piece: bytes
+    world: AuthWorld, alice: Phone, piece: bytes
 ) -> None:
     challenge = alice.request_challenges()[0]
     for name in (piece, b"alice" + piece, piece + b" OR 1=1", b"' UNION SELECT " + piece):
-        mallory = Phone(here, b"alice", b"x")
+        mallory = Phone(world, b"alice", b"x")
         line = mallory.authorization(challenge, username=b'"' + name + b'"')
         messages = alice.send(headers=line)
         assert [response.status for response in messages] in ([400], [401])
-        if here.database.queries:
-            assert here.database.queries[-1][1][0] == name
+        if world.database.queries:
+            assert world.database.queries[-1][1][0] == name
             name.decode()
-    assert here.location.count == 0
+    assert world.location.count == 0
 
 
 # -- the database ---------------------------------------------------------------------------------
 
 
 def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
-    here = AuthWorld(tmp_path, calculate_ha1=False)
+    world = AuthWorld(tmp_path, calculate_ha1=False)
     md5, sha, _ = compute_all_ha1s(b"alice", b"example.com", b"wonderland")
-    here.database.columns[b"alice"] = [
+    world.database.columns[b"alice"] = [
         md5.upper() + b" ",
         sha,
         md5,
     ]  # the last value is invalid for its column
-    alice = Phone(here, b"alice", b"wonderland")
+    alice = Phone(world, b"alice", b"wonderland")
     for challenge in alice.request_challenges():
         assert alice.send(
             headers=alice.authorization(challenge, nc=int(challenge.algorithm == b"MD5") + 1)
         )
-    assert here.count("sipherd:auth_accepted") == 2
+    assert world.count("sipherd:auth_accepted") == 2
     own = compute_all_ha1s(b"bob", b"example.com", b"builder")[0]
-    here.database.columns[b"bob"] = [own, b"not a hash", None]
-    bob = Phone(here, b"bob", b"builder")
+    world.database.columns[b"bob"] = [own, b"not a hash", None]
+    bob = Phone(world, b"bob", b"builder")
     (response,) = bob.send(headers=bob.authorization(bob.request_challenges()[0]))
-    assert here.count("sipherd:auth_no_hash") == 1
-    assert "login refused" not in [event for _, event, _ in here.log.events], (
+    assert world.count("sipherd:auth_no_hash") == 1
+    assert "login refused" not in [event for _, event, _ in world.log.events], (
         "a missing hash is not logged as a wrong password"
     )
     (weaker,) = challenges(response)  # the user may have the other hash
     assert (weaker.algorithm, weaker.stale) == (b"MD5", True)
     assert bob.send(headers=bob.authorization(weaker))[0].status == 200
-    carol = Phone(here, b"carol", b"nobody")  # an unknown user gets the same response
+    carol = Phone(world, b"carol", b"nobody")  # an unknown user gets the same response
     (response,) = carol.send(headers=carol.authorization(carol.request_challenges()[0]))
-    assert [each._replace(nonce=weaker.nonce) for each in challenges(response)] == [weaker]
+    assert [offer._replace(nonce=weaker.nonce) for offer in challenges(response)] == [weaker]
     (response,) = carol.send(headers=carol.authorization(challenges(response)[0]))
-    assert [each.stale for each in challenges(response)] == [False, False]
-    assert here.count("sipherd:auth_no_hash") == 1, (
+    assert [offer.stale for offer in challenges(response)] == [False, False]
+    assert world.count("sipherd:auth_no_hash") == 1, (
         "an unknown user does not count as a missing hash"
     )
-    here.wait(4)
-    query_count = len(here.database.queries)
+    world.wait(4)
+    query_count = len(world.database.queries)
     assert bob.register() == 401
-    assert len(here.database.queries) == query_count, (
+    assert len(world.database.queries) == query_count, (
         "the cache knows that the user has only the other hash"
     )
 
 
 def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> None:
     """The placeholder is public, and the same for all missing hashes and unknown users."""
-    here = AuthWorld(tmp_path, calculate_ha1=False)
+    world = AuthWorld(tmp_path, calculate_ha1=False)
     md5, *_ = compute_all_ha1s(b"bob", b"example.com", b"builder")
-    here.database.columns[b"bob"] = [md5, None, None]
-    here.database.users = {}
+    world.database.columns[b"bob"] = [md5, None, None]
+    world.database.users = {}
     for name in (b"bob", b"nobody"):
-        phone = Phone(here, name, b"")
+        phone = Phone(world, name, b"")
         challenge = phone.request_challenges()[0]
         for nc in (1, 2):  # the second time the user's hashes are cached
             line = phone.authorization(challenge, nc=nc, ha1=DUMMY_HA1S[1])
@@ -576,77 +576,77 @@ def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> Non
 def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
     tmp_path, offered, kind, has_md5
 ):
-    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=offered)
-    here.auth.set_available_hashes((has_md5, True, False))
+    world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=offered)
+    world.auth.set_available_hashes((has_md5, True, False))
     ha1s = compute_all_ha1s(b"bob", b"example.com", b"builder")
-    here.database.columns[b"bob"] = [ha1 if ha1 == ha1s[kind] else None for ha1 in ha1s]
-    bob = Phone(here, b"bob", b"builder")
+    world.database.columns[b"bob"] = [ha1 if ha1 == ha1s[kind] else None for ha1 in ha1s]
+    bob = Phone(world, b"bob", b"builder")
     assert bob.send(headers=bob.authorization(bob.request_challenges()[-1]))[0].status == 401
-    assert [event for _, event, _ in here.log.events] == ["login refused"]
+    assert [event for _, event, _ in world.log.events] == ["login refused"]
 
 
-def test_user_with_empty_password_cannot_authenticate(here: AuthWorld) -> None:
-    here.database.users[b"carol"] = b""
-    assert Phone(here, b"carol", b"").register() == 401
-    assert here.log.events[-1][1] == "login refused"
-    here.database.users[b"carol"] = b"christmas"
-    here.wait(4)
-    carol = Phone(here, b"carol", b"christmas")
+def test_user_with_empty_password_cannot_authenticate(world: AuthWorld) -> None:
+    world.database.users[b"carol"] = b""
+    assert Phone(world, b"carol", b"").register() == 401
+    assert world.log.events[-1][1] == "login refused"
+    world.database.users[b"carol"] = b"christmas"
+    world.wait(4)
+    carol = Phone(world, b"carol", b"christmas")
     carol.call_id = b"another"
     assert carol.register() == 200, "her first password takes effect at once"
 
 
 @pytest.mark.parametrize("seconds", [500, 10_000])  # within the cache TTL, and after it
 def test_cached_users_authenticate_while_database_is_down(
-    here: AuthWorld, alice: Phone, seconds: int
+    world: AuthWorld, alice: Phone, seconds: int
 ) -> None:
     assert alice.register() == 200
-    here.database.is_down = True
-    here.wait(seconds)
+    world.database.is_down = True
+    world.wait(seconds)
     assert alice.register() == 200
-    here.wait(4)
-    bob = Phone(here, b"bob", b"builder")
+    world.wait(4)
+    bob = Phone(world, b"bob", b"builder")
     challenge = bob.request_challenges()[0]
     (response,) = bob.send(headers=bob.authorization(challenge))
     assert response.status == 503
     assert response.named(b"Retry-After") == [b"5"]
-    assert here.count("sipherd:auth_unavailable") == 1
-    assert here.count("sipherd:refusals_database") == 1
-    query_count = len(here.database.queries)
+    assert world.count("sipherd:auth_unavailable") == 1
+    assert world.count("sipherd:refusals_database") == 1
+    query_count = len(world.database.queries)
     assert bob.send(headers=bob.authorization(challenge, nc=2))[0].status == 503
     assert alice.register() == 200
-    assert len(here.database.queries) == query_count  # no new query during the backoff
-    here.database.is_down = False
-    here.wait(3)
+    assert len(world.database.queries) == query_count  # no new query during the backoff
+    world.database.is_down = False
+    world.wait(3)
     assert bob.send(headers=bob.authorization(challenge, nc=3))[0].status == 200
 
 
 def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
-    here: AuthWorld, alice: Phone
+    world: AuthWorld, alice: Phone
 ) -> None:
-    here.database.is_unresponsive = True
+    world.database.is_unresponsive = True
     assert alice.send(headers=alice.authorization(alice.request_challenges()[0])) == []
-    late = here.wait(2.5)
+    late = world.wait(2.5)
     assert [datagram.message.status for datagram in late] == [503]
-    assert here.auth.user_lookup.waiters_by_cache_key == {}
-    bob = Phone(here, b"bob", b"builder")
+    assert world.auth.user_lookup.waiters_by_cache_key == {}
+    bob = Phone(world, b"bob", b"builder")
     bob.call_id = b"bob"
     assert bob.register() == 503, "fails at once, because no query is tried for a second"
 
 
-def test_password_change_is_noticed_by_cache_refresh(here: AuthWorld, alice: Phone) -> None:
+def test_password_change_is_noticed_by_cache_refresh(world: AuthWorld, alice: Phone) -> None:
     assert alice.register() == 200
-    here.database.users[b"alice"] = b"looking glass"
-    here.wait(500)
+    world.database.users[b"alice"] = b"looking glass"
+    world.wait(500)
     assert alice.register() == 200  # the cached password still applies and is refreshed
     assert alice.register() == 401
     alice.password = b"looking glass"
     assert alice.register() == 200
 
 
-def test_challenge_amplification_is_limited(here: AuthWorld, alice: Phone) -> None:
+def test_challenge_amplification_is_limited(world: AuthWorld, alice: Phone) -> None:
     request = alice.build_request(b"REGISTER")
-    (response,) = here.deliver(request, PHONE)
+    (response,) = world.deliver(request, PHONE)
     assert len(response.data) <= 1.8 * len(request)
 
 
@@ -660,10 +660,10 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
         seen.append((await request.alias_lookup(), request.uri.raw))
         request.challenge(realm=b"elsewhere", www=True)
 
-    here = AuthWorld(tmp_path, policy=policy)
-    here.database.aliases[b"sales", b"example.com"] = (b"A lice", b"example.com")
-    zoe = Phone(here, b"zoe", b"")
-    here.database.failing_users = {b"eve"}
+    world = AuthWorld(tmp_path, policy=policy)
+    world.database.aliases[b"sales", b"example.com"] = (b"A lice", b"example.com")
+    zoe = Phone(world, b"zoe", b"")
+    world.database.failing_users = {b"eve"}
     for number, user in enumerate((b"s%61les", b"bob", b"eve")):
         zoe.call_id = b"call-%d" % number
         (response,) = zoe.send(b"OPTIONS", uri=b"sip:%b@example.com" % user)
@@ -673,8 +673,8 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
     assert seen == [(True, b"sip:A%20lice@example.com"), *others]
     for uri in (b"sip:example.com", b"tel:+4930"):
         zoe.send(b"MESSAGE", uri=uri)
-    assert len(here.database.queries) == 3, "URIs without a user cause no alias query"
-    here.database.aliases[b"odd", b"example.org"] = (b"bob", b"example.com\r\nX: y")
+    assert len(world.database.queries) == 3, "URIs without a user cause no alias query"
+    world.database.aliases[b"odd", b"example.org"] = (b"bob", b"example.com\r\nX: y")
     assert (zoe.send(b"MESSAGE", uri=b"sip:odd@example.org")[0].status, len(seen)) == (400, 5)
 
 
@@ -682,17 +682,17 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
 
 
 def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
-    here = AuthWorld(tmp_path, calculate_ha1=False)
-    alice = Phone(here, b"alice", b"wonderland")
+    world = AuthWorld(tmp_path, calculate_ha1=False)
+    alice = Phone(world, b"alice", b"wonderland")
     for has_sha, names in ((False, [b"MD5"]), (True, [b"SHA-256", b"MD5"])):
-        here.auth.set_available_hashes((True, has_sha, False))
+        world.auth.set_available_hashes((True, has_sha, False))
         assert [challenge.algorithm for challenge in alice.request_challenges()] == names
-    here.auth.set_available_hashes((False, False, False))
+    world.auth.set_available_hashes((False, False, False))
     assert len(alice.request_challenges()) == 2, "with no users yet, all algorithms are offered"
-    here.worker.features[
+    world.worker.features[
         PolicyServices
-    ].find_password = here.auth.set_available_hashes  # a password callback supports all algorithms
-    here.auth.set_available_hashes((True, False, False))
+    ].find_password = world.auth.set_available_hashes  # a password callback supports all algorithms
+    world.auth.set_available_hashes((True, False, False))
     assert len(alice.request_challenges()) == 2
 
 
@@ -704,33 +704,37 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
     ],
 )
 def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, again):
-    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    here.auth.set_available_hashes(hashes)
-    guesser = Phone(here, b"alice", b"guess")
+    world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    world.auth.set_available_hashes(hashes)
+    guesser = Phone(world, b"alice", b"guess")
     (response,) = guesser.send(headers=guesser.authorization(guesser.request_challenges()[1]))
     assert [(challenge.algorithm, challenge.stale) for challenge in challenges(response)] == again
 
 
 def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
     """It is not offered after a failure, and it does not hide a weaker hash that a user has."""
-    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
-    here.database.columns[b"bob"] = [
+    world = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
+    world.database.columns[b"bob"] = [
         compute_all_ha1s(b"bob", b"example.com", b"builder")[0],
         None,
         None,
     ]
-    bob = Phone(here, b"bob", b"builder")
+    bob = Phone(world, b"bob", b"builder")
     (again,) = challenges(bob.send(headers=bob.authorization(bob.request_challenges()[1]))[0])
-    assert (again.algorithm, here.log.events) == (b"MD5", [])
+    assert (again.algorithm, world.log.events) == (b"MD5", [])
 
 
 def test_request_handed_to_another_worker_is_not_a_failed_attempt(
-    here: AuthWorld, alice: Phone
+    world: AuthWorld, alice: Phone
 ) -> None:
     line = alice.authorization(alice.request_challenges()[0])
-    here.worker.hand_over_to_call_id_owner = lambda listener, source, data: True
+    world.worker.hand_over_to_call_id_owner = lambda listener, source, data: True
     assert alice.send(headers=line) == []
-    assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.queries) == (0, [], [])
+    assert (world.count("sipherd:auth_wrong"), world.log.events, world.database.queries) == (
+        0,
+        [],
+        [],
+    )
 
 
 def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
@@ -740,44 +744,44 @@ def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
 
 @pytest.mark.parametrize("failing_user", [b"sales", b"alice"])
 def test_failed_identity_lookup_gets_503(
-    here: AuthWorld, alice: Phone, failing_user: bytes
+    world: AuthWorld, alice: Phone, failing_user: bytes
 ) -> None:
     """Either the alias query or the query for the user's other URIs fails."""
     assert alice.register() == 200
-    here.database.failing_users = {failing_user}
+    world.database.failing_users = {failing_user}
     line = alice.authorization(alice.request_challenges(to=b"sip:sales@example.com")[0])
     (response,) = alice.send(headers=line, to=b"sip:sales@example.com")
     assert response.status == 503, "not 403, after which a phone stops retrying"
     assert response.named(b"Retry-After") == [b"5"]
-    assert here.count("sipherd:auth_unavailable") == 1
-    assert (here.count("sipherd:auth_accepted"), here.location.count) == (1, 1), (
+    assert world.count("sipherd:auth_unavailable") == 1
+    assert (world.count("sipherd:auth_accepted"), world.location.count) == (1, 1), (
         "only the first REGISTER was accepted"
     )
 
 
 def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None:
-    here = AuthWorld(tmp_path, capacity=2)
-    here.database.is_unresponsive = True
-    alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
-    lines = [each.authorization(each.request_challenges()[0]) for each in (alice, bob)]
+    world = AuthWorld(tmp_path, capacity=2)
+    world.database.is_unresponsive = True
+    alice, bob = Phone(world, b"alice", b"wonderland"), Phone(world, b"bob", b"builder")
+    lines = [phone.authorization(phone.request_challenges()[0]) for phone in (alice, bob)]
     assert alice.send(headers=lines[0]) == []
     (response,) = bob.send(headers=lines[1])
     assert (response.status, response.named(b"Retry-After")) == (503, [b"5"])
-    here.database.complete_queries()
-    assert [each.message.status for each in here.collect()] == [200]
+    world.database.complete_queries()
+    assert [datagram.message.status for datagram in world.collect()] == [200]
 
 
 def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
-    here = AuthWorld(tmp_path, capacity=2)
-    alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
+    world = AuthWorld(tmp_path, capacity=2)
+    alice, bob = Phone(world, b"alice", b"wonderland"), Phone(world, b"bob", b"builder")
     assert alice.register() == 200
-    here.wait(40)
-    here.database.is_unresponsive = True
+    world.wait(40)
+    world.database.is_unresponsive = True
     sales = b"sip:sales@example.com"
     line = alice.authorization(alice.request_challenges(to=sales)[0])
     assert bob.send(headers=bob.authorization(bob.request_challenges()[0])) == []
     assert [message.status for message in alice.send(headers=line, to=sales)] == [503]
-    assert len(here.database.pending_queries) == 1, (
+    assert len(world.database.pending_queries) == 1, (
         "no query is sent for a request that cannot wait"
     )
 
@@ -791,12 +795,13 @@ def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
         request.challenge(*([b"sales"] if request.method == "MESSAGE" else []))
 
-    here = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
-    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.org"
+    world = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
+    alice, to = Phone(world, b"alice", b"wonderland"), b"sip:alice@example.org"
     challenges = [
-        alice.request_challenges(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")
+        alice.request_challenges(method, to=to)[0]
+        for method in (b"REGISTER", b"INVITE", b"MESSAGE")
     ]
-    assert [(each.header, each.realm, each.stale) for each in challenges] == [
+    assert [(challenge.header, challenge.realm, challenge.stale) for challenge in challenges] == [
         (b"Authorization", b"example.org", False),
         (b"Proxy-Authorization", b"example.com", False),
         (b"Proxy-Authorization", b"sales", False),
@@ -821,7 +826,7 @@ def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) 
 
 
 def test_p_preferred_identity_does_not_authorize_another_users_from(
-    here: AuthWorld, alice: Phone
+    world: AuthWorld, alice: Phone
 ) -> None:
     """The callee sees From, so another header identifies the caller only if From is anonymous."""
     header = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
@@ -849,11 +854,11 @@ def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host,
         if user is not None:
             request.reply(200, user.aor.decode())
 
-    here = AuthWorld(tmp_path, policy=policy, **options)
-    for domains in (here.worker.identity.domains, here.rules.domains):
+    world = AuthWorld(tmp_path, policy=policy, **options)
+    for domains in (world.worker.identity.domains, world.rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
-    here.database.domains = [b"example.com", None]
-    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:bob@" + host
+    world.database.domains = [b"example.com", None]
+    alice, to = Phone(world, b"alice", b"wonderland"), b"sip:bob@" + host
     line = alice.authorization(alice.request_challenges(to=to)[0])
     assert alice.send(headers=line, to=to)[0].reason == b"alice@" + domain
 
@@ -869,21 +874,21 @@ def test_authenticated_aor_does_not_depend_on_realm(tmp_path: Path) -> None:
     assert alice.send(headers=line)[0].reason == b"alice@example.com"
 
 
-def test_busy_nonce_table_lock_gets_503(here: AuthWorld) -> None:
+def test_busy_nonce_table_lock_gets_503(world: AuthWorld) -> None:
     """Another worker holds the lock.
 
     No request may pass without its nonce use being counted, and a 503 does not make a phone discard
     its password.
     """
-    here.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
-    here.start_worker()
-    here.nonce_table.arena.lock(4096)
+    world.nonce_table = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    world.start_worker()
+    world.nonce_table.arena.lock(4096)
     try:
-        alice = Phone(here, b"alice", b"wonderland")
+        alice = Phone(world, b"alice", b"wonderland")
         assert alice.register() == 503
     finally:
-        here.nonce_table.arena.unlock(4096)
-    assert here.count("sipherd:lock_timeouts") == 1
+        world.nonce_table.arena.unlock(4096)
+    assert world.count("sipherd:lock_timeouts") == 1
     assert alice.register() == 200
 
 
@@ -899,16 +904,16 @@ def test_busy_nonce_table_lock_gets_503(here: AuthWorld) -> None:
 def test_each_domain_is_a_realm(
     tmp_path: Path, use_domain: bool, host: bytes, realm: bytes
 ) -> None:
-    here = AuthWorld(tmp_path, use_domain=use_domain)
-    for domains in (here.worker.identity.domains, here.worker.registrar.rules.domains):
+    world = AuthWorld(tmp_path, use_domain=use_domain)
+    for domains in (world.worker.identity.domains, world.worker.registrar.rules.domains):
         domains.load_rows([[b"example.org", None, b"1"]])
-    challenges = Phone(here, b"alice", b"").request_challenges(to=b"sip:alice@" + host)
+    challenges = Phone(world, b"alice", b"").request_challenges(to=b"sip:alice@" + host)
     assert {challenge.realm for challenge in challenges} == {realm}
 
 
-def test_register_fails_after_domain_is_removed(here: AuthWorld) -> None:
-    every = (here.worker.identity.domains, here.worker.registrar.rules.domains)
-    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.net"
+def test_register_fails_after_domain_is_removed(world: AuthWorld) -> None:
+    every = (world.worker.identity.domains, world.worker.registrar.rules.domains)
+    alice, to = Phone(world, b"alice", b"wonderland"), b"sip:alice@example.net"
     for domains in every:
         domains.load_rows([[b"example.net", None, None]])
     challenge = alice.request_challenges(to=to, uri=b"sip:example.net")[0]

@@ -27,15 +27,15 @@ def test_nonces_are_unique():
     maker = nonces(1)
     generated |= {maker.generate(NOW, REALM, 3, b"") for _ in range(50)}
     assert len(generated) == 99
-    assert len({nonce_serial(each) for each in generated}) == 99
+    assert len({nonce_serial(nonce) for nonce in generated}) == 99
 
 
 def test_nonce_names_the_node_that_counts_its_uses():
     issuer, other = nonces(1, node=7), nonces(2, node=65_287)  # 0xff07
     generated = {issuer.generate(NOW, REALM, 3, b"") for _ in range(50)}
-    assert len({nonce_serial(each) for each in generated}) == 50
-    assert {each[12:16] for each in generated} == {b"0007"}
-    assert all(nonce_serial(each) == int(each[12:28], 16) for each in generated)
+    assert len({nonce_serial(nonce) for nonce in generated}) == 50
+    assert {nonce[12:16] for nonce in generated} == {b"0007"}
+    assert all(nonce_serial(nonce) == int(nonce[12:28], 16) for nonce in generated)
     assert nonce_serial(b"0" * 44) == 1
     one = generated.pop()
     assert other.verified_issue_time_ms(one, REALM, 3, b"") == NOW
@@ -106,7 +106,7 @@ def test_retransmission_hash_covers_every_byte():
     """Otherwise a replay with another Contact would pass as a retransmission."""
     issuer, data, source = nonces(), bytes(range(70)), b"192.0.2.1:5060"
     others = [data[:at] + b"\xff" + data[at + 1 :] for at in range(len(data))]
-    marks = {issuer.retransmission_hash(each, source) for each in (data, *others)} | {
+    marks = {issuer.retransmission_hash(variant, source) for variant in (data, *others)} | {
         issuer.retransmission_hash(data, b"192.0.2.1:5")
     }
     assert len(marks) == len(data) + 2

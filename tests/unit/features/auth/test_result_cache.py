@@ -130,8 +130,8 @@ def test_usable_entry_does_not_expire_from_table(cache):
 
 def test_corrupt_entry_is_treated_as_missing(cache):
     for payload in (b"", b"\1short", bytes(20), b"\4" * 20):
-        stamp = cache.table.read_with_commit_stamp(b"bob")[1]
-        cache.table.commit(b"bob", stamp, payload, NOW, 0)
+        commit_stamp = cache.table.read_with_commit_stamp(b"bob")[1]
+        cache.table.commit(b"bob", commit_stamp, payload, NOW, 0)
         assert cache.get_result(b"bob").state == RESULT_PENDING
 
 

@@ -111,7 +111,7 @@ def test_each_waiting_request_has_its_own_timeout(workers):
     waiting_phone(first, b"one")
     first.wait(1)
     waiting_phone(first, b"two")
-    assert [one.message.status for one in first.wait(1.1)] == [503]
+    assert [datagram.message.status for datagram in first.wait(1.1)] == [503]
     first.database.complete_queries()
     assert statuses(first) == [200]
 
@@ -120,7 +120,7 @@ def test_worker_that_times_out_reports_outage_to_others(workers):
     first, second = workers
     first.database.is_unresponsive = True
     waiting_phone(first, b"one")
-    assert [one.message.status for one in first.wait(2)] == [503]
+    assert [datagram.message.status for datagram in first.wait(2)] == [503]
     assert first.auth.user_lookup.is_db_down
     assert not second.auth.user_lookup.is_db_down
     assert first.notifications == [b"\3sexample.com\0alice"]
@@ -216,7 +216,7 @@ def test_only_first_cached_user_waits_for_hanging_database(workers):
     alice, bob = phones
     challenges = {phone: phone.request_challenges()[0] for phone in phones}
     assert alice.send(headers=alice.authorization(challenges[alice])) == []
-    assert [one.message.status for one in first.wait(2.1)] == [200]
+    assert [datagram.message.status for datagram in first.wait(2.1)] == [200]
     query_count = len(first.database.queries)
     for nc in range(2, 60):
         first.wait(1)
@@ -240,7 +240,7 @@ def test_one_lost_result_is_not_an_outage(workers):
     first.database.is_unresponsive = False
     bob = Phone(first, b"bob", b"builder")
     assert bob.register() == 200
-    assert [one.message.status for one in first.wait(1.1)] == [503]
+    assert [datagram.message.status for datagram in first.wait(1.1)] == [503]
     assert not first.auth.user_lookup.is_db_down
     first.wait(3)
     alice = Phone(first, b"alice", b"wonderland")
@@ -280,10 +280,10 @@ def test_database_counts_as_slow_not_down_while_it_responds(workers):
         b"alice", b"example.com", b"example.com"
     )
     users.mark_db_up()
-    for seconds, is_away in ((1.9, False), (0.1, True)):
+    for seconds, is_down in ((1.9, False), (0.1, True)):
         workers[0].wait(seconds)
         PendingUserQuery(users, query).finish(TIMED_OUT)
-        assert users.is_db_down == is_away
+        assert users.is_db_down == is_down
 
 
 def test_late_failure_is_not_an_outage(workers):
@@ -309,7 +309,7 @@ def test_lost_result_notification_causes_delay_but_no_503(workers, exists):
     waiting_phone(first, b"one")
     waiting_phone(second, b"two")
     first.database.complete_queries()
-    assert [one.message.status for one in second.wait(2.1)] == [200 if exists else 401]
+    assert [datagram.message.status for datagram in second.wait(2.1)] == [200 if exists else 401]
 
 
 def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) -> None:

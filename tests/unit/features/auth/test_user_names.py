@@ -90,13 +90,13 @@ def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
 def test_cache_keys_of_different_users_never_collide():
     """Covers equal names in two domains or realms, and ambiguous name/domain boundaries."""
     users = list(product((b"alice", b"Alice", b"malice"), (b"a.co", b"a.com")))
-    queries = [kind(*each) for kind in (AliasQuery, AllowedUrisQuery) for each in users]
+    queries = [kind(*user) for kind in (AliasQuery, AllowedUrisQuery) for user in users]
     queries += [
         SubscriberQuery(user, realm, domain, use_domain=True, calculate_ha1=True, full_name=full)
         for (user, domain), realm in product(users, (b"a.co", b"a.com", b"office", b"ma.com"))
         for full in (b"", user + b"@" + domain)
     ]
-    assert len({each.cache_key for each in queries}) == len(queries)
+    assert len({query.cache_key for query in queries}) == len(queries)
 
 
 def test_email_style_username_may_have_realm_appended(tmp_path):
@@ -210,7 +210,7 @@ def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
     offers = phone.request_challenges(to=to)[:1]
     for _ in range(4):
         offers += challenges(phone.send(headers=phone.authorization(offers[-1]), to=to)[0])[:1]
-    assert [(each.realm, each.algorithm, each.stale) for each in offers] == [
+    assert [(offer.realm, offer.algorithm, offer.stale) for offer in offers] == [
         *((new, b"SHA-256", False), (new, b"MD5", True)),
         *((old, b"SHA-256", True), (old, b"MD5", True)),
         (new, b"SHA-256", False),  # nothing is left to try
@@ -224,13 +224,13 @@ def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
     assert (sent.line, sent.header("Proxy-Authorization")) == ("MESSAGE sip:x@198.51.100.66", None)
     (first,) = Phone(node, b"bob", b"").request_challenges(b"MESSAGE", **call)[1:]
     line = phone.authorization(first, b"MESSAGE", target=call["uri"])
-    assert {each.realm for each in challenges(phone.send(b"MESSAGE", line, **call)[0])} == {old}
+    assert {offer.realm for offer in challenges(phone.send(b"MESSAGE", line, **call)[0])} == {old}
     for seconds in (0, 301):  # first a used nonce, then an expired one
         node.wait(seconds)
         again = challenges(phone.send(headers=phone.authorization(challenge), to=to)[0])
-        assert {(each.realm, each.stale) for each in again} == {(old, True)}
+        assert {(offer.realm, offer.stale) for offer in again} == {(old, True)}
     line = phone.authorization(challenge._replace(nonce=b"of version 0.1.0"))
-    assert {each.realm for each in challenges(phone.send(headers=line, to=to)[0])} == {old}
+    assert {offer.realm for offer in challenges(phone.send(headers=line, to=to)[0])} == {old}
 
 
 def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
@@ -243,7 +243,9 @@ def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
         (response,) = phone.send(
             headers=phone.authorization(challenge._replace(realm=realm)), to=to
         )
-        assert [(each.realm, each.stale) for each in challenges(response)] == [(b"office", False)]
+        assert [(offer.realm, offer.stale) for offer in challenges(response)] == [
+            (b"office", False)
+        ]
 
 
 def test_alias_resolves_to_user_of_right_domain(tmp_path):
@@ -326,7 +328,7 @@ def test_rows_of_user_equal_only_by_collation_are_ignored(node, alice):
 def test_every_spelling_of_local_from_is_challenged(node, alice, sender):
     (challenged,) = alice.send(INVITE, uri=BOB, sender=sender)
     assert challenged.status == 407
-    challenge = next(each for each in challenges(challenged) if each.realm == b"example.com")
+    challenge = next(offer for offer in challenges(challenged) if offer.realm == b"example.com")
     responses = alice.send(
         INVITE, alice.authorization(challenge, INVITE, target=BOB), uri=BOB, sender=sender
     )
@@ -398,10 +400,10 @@ def test_phone_cannot_choose_its_realm(tmp_path, realm, host):
     challenge = alice.request_challenges(b"MESSAGE", sender=sender)[0]
     line = alice.authorization(challenge._replace(realm=host), b"MESSAGE")
     again = challenges(alice.send(b"MESSAGE", line, sender=sender)[0])
-    assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
+    assert {(offer.realm, offer.stale) for offer in again} == {(b"example.com", False)}
     guess = Phone(node, b"alice", b"guess").authorization(again[-1], b"MESSAGE")
     again = challenges(alice.send(b"MESSAGE", guess, sender=sender)[0])
-    assert {(each.realm, each.stale) for each in again} == {(b"example.com", False)}
+    assert {(offer.realm, offer.stale) for offer in again} == {(b"example.com", False)}
 
 
 def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
@@ -413,7 +415,7 @@ def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
         to = b"sip:alice@s%d.example.com" % number
         challenge = guesser.request_challenges(to=to)[0]
         response = guesser.send(headers=guesser.authorization(challenge), to=to)[-1]
-        assert {each.realm for each in challenges(response)} == {b"example.com"}
+        assert {offer.realm for offer in challenges(response)} == {b"example.com"}
     assert node.table.count == 1
     alice = Phone(node, b"alice", b"wonderland")
     alice.call_id = b"another"

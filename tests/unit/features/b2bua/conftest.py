@@ -86,9 +86,11 @@ def assert_as_recorded(request: pytest.FixtureRequest, title: str, lines: list[s
 def assert_branches_differ(received: list[Message]) -> None:
     """Assert that each branch identifies exactly one request (RFC 3261 §8.1.1.7)."""
     requests = {
-        (one.branch, one.method, one.cseq, one.to_tag) for one in received if one.is_request
+        (message.branch, message.method, message.cseq, message.to_tag)
+        for message in received
+        if message.is_request
     }
-    assert len(requests) == len({each[:2] for each in requests})
+    assert len(requests) == len({request[:2] for request in requests})
 
 
 @pytest.fixture(autouse=True)

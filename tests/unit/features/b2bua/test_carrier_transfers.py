@@ -40,7 +40,7 @@ async def on_request(request):
 
 def header(message, name: str) -> list[str]:
     """Return the values of a header as text."""
-    return [each.decode() for each in message.named(name.encode())]
+    return [value.decode() for value in message.named(name.encode())]
 
 
 def media_port_and_direction(message) -> tuple[int, str]:

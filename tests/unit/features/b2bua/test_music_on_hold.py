@@ -128,7 +128,7 @@ def test_only_media_server_fork_that_answered_gets_ack_and_bye(tmp_path):
     harness.send(media, media.reply(180, "INVITE", tag="rings"))
     harness.answer(media, MUSIC)
     harness.send(carrier, carrier.in_dialog("BYE"))
-    assert {(one.method, one.to_tag) for one in media.received if one.to_tag} == {
+    assert {(message.method, message.to_tag) for message in media.received if message.to_tag} == {
         ("ACK", b"moh"),
         ("BYE", b"moh"),
     }
@@ -230,7 +230,9 @@ def test_ack_goes_once_to_new_contact_of_transferee(tmp_path):
     harness.send(carrier, carrier.reply(200, "INVITE", SDP, contact=new_contact, body=CARRIER_SDP))
     harness.answer(harness.media, MUSIC)
     acks = [
-        (one.request_uri, media_of(one.body)) for one in carrier.received if one.method == "ACK"
+        (message.request_uri, media_of(message.body))
+        for message in carrier.received
+        if message.method == "ACK"
     ]
     assert acks[1:] == [(new_contact.encode(), media_of(MUSIC))]
 

@@ -241,9 +241,9 @@ def test_sdp_matches_what_target_was_offered(sdp, same):
 def test_rejected_stream_matches_only_if_target_also_rejected_it(chosen, same):
     video = "m=video %d RTP/AVP 34\r\n"
     texts = (build_sdp(4000) + video % 0, CARRIER_SDP + video % 7000, TARGET_SDP + video % chosen)
-    assert is_sdp_compatible(*(each.encode() for each in texts)) == same
+    assert is_sdp_compatible(*(text.encode() for text in texts)) == same
     more = (each + video % port for each, port in zip(texts, (8002, 8000, 9000), strict=True))
-    assert not is_sdp_compatible(*(each.encode() for each in more)), (
+    assert not is_sdp_compatible(*(sdp.encode() for sdp in more)), (
         "the port of the next stream has changed"
     )
 

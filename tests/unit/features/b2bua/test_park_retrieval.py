@@ -92,8 +92,8 @@ def test_second_retriever_gets_486(tmp_path):
     harness.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=DESK_SDP))
     harness.advance(1)
     assert late.final_response().status == 486
-    records = [decode(*each) for each in harness.world.dialog_table.scan(0, 9)[0]]
-    assert [each.rejected_by for each in records if each.end_code == 486] == [b"limit parked"]
+    records = [decode(*row) for row in harness.world.dialog_table.scan(0, 9)[0]]
+    assert [record.rejected_by for record in records if record.end_code == 486] == [b"limit parked"]
 
 
 def test_replacement_worker_continues_retrieval(tmp_path):
@@ -158,10 +158,12 @@ class ConcurrentRetrieval(ParkRetrieval):
             super().call(phone, sdp)
             return
         self.late = self.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
-        for each in (phone, self.late):
-            self.send(each, each.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp))
-        for each in (phone, self.late):
-            self.send(each, each.ack(each.final_response()))
+        for retriever in (phone, self.late):
+            self.send(
+                retriever, retriever.request("INVITE", "sip:701@example.com", headers=SDP, body=sdp)
+            )
+        for retriever in (phone, self.late):
+            self.send(retriever, retriever.ack(retriever.final_response()))
         self.advance(1)
 
 
@@ -224,13 +226,15 @@ def call_parking_slot(harness: Harness) -> DeskPhone:
 def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
     """Assert that the parked caller is bridged to `desk` within five seconds."""
     sdp_by_phone = {desk: DESK_SDP, harness.carrier: CARRIER_SDP}
-    done = {each.branch for each in harness.carrier.received}
+    done = {message.branch for message in harness.carrier.received}
     for _ in range(5):
         NotifyingSweep(harness.world.bridge_manager).process_due_dialogs()
         harness.advance(1)
         for phone, text in sdp_by_phone.items():
             messages = [
-                each for each in phone.received if each.is_request and each.method == "INVITE"
+                message
+                for message in phone.received
+                if message.is_request and message.method == "INVITE"
             ]
             if messages and messages[-1].branch not in done:
                 done.add(messages[-1].branch)

@@ -54,7 +54,7 @@ def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("policy", "leaver", "before", "late"),
+    ("policy", "leaving_party", "before", "late"),
     [
         (policies.transfer_on_hold, "carrier", [("carrier", 200)], ("103", 200)),
         (policies.transfer_cancel_on_leave, "102", [], ("103", 200)),
@@ -64,7 +64,7 @@ def test_target_hangup_during_bridging_ends_call_of_transferee(tmp_path):
         (policies.transfer_cancel_on_leave, "carrier", [("103", 200), ("carrier", 491)], None),
     ],
 )
-def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, before, late):
+def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaving_party, before, late):
     """A 2xx has crossed the CANCEL, or a re-INVITE was still scheduled (RFC 3261 §15.1.1)."""
     harness = RandomTransfer(tmp_path, policy)
     for name, status in before:
@@ -73,7 +73,7 @@ def test_no_reinvite_is_sent_while_bye_is_pending(tmp_path, policy, leaver, befo
         harness.advance()
     for phone in (harness.carrier, harness.transferor):
         harness.new_methods(phone)
-    harness.hang_up(leaver)
+    harness.hang_up(leaving_party)
     if late:
         harness.answer(harness.phones[late[0]], SDP_BY_PARTY[late[0]], late[1])
     harness.advance(3)
@@ -126,28 +126,28 @@ def test_transferee_hears_music_while_consulted_target_is_reinvited(tmp_path):
     commands = harness.relays.relay.command_log
     before = len(commands)
     harness.hang_up("102"), harness.advance()
-    assert [each.split()[0] for each in commands[before:]] == ["play"]
+    assert [command.split()[0] for command in commands[before:]] == ["play"]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
-    chance, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
-    harness = (RandomTransfer, RandomAttendedTransfer)[seed % 2](tmp_path, policy, chance)
-    happened = [harness.run_random_event() for _ in range(chance.randrange(3, 9))]
+    rng, policy = random.Random(seed), POLICIES[seed % len(POLICIES)]
+    harness = (RandomTransfer, RandomAttendedTransfer)[seed % 2](tmp_path, policy, rng)
+    happened = [harness.run_random_event() for _ in range(rng.randrange(3, 9))]
     harness.settle()
     left = [each for each in ("carrier", "101", "103") if harness.phones[each].peer]
-    talks = {name: harness.info_receiver(name) for name in left if name not in harness.hung_up}
-    assert all(talks.values())
+    peers = {name: harness.info_receiver(name) for name in left if name not in harness.hung_up}
+    assert all(peers.values())
     assert not harness.world.bridge_manager.target_offer_reinvites, "no offer request is left over"
-    assert all(talks.get(other, name) == name for name, other in talks.items())
+    assert all(peers.get(other, name) == name for name, other in peers.items())
     steps = [type(harness).__name__, policy.__name__, *filter(None, happened)]
     relay = harness.relays and harness.relays.relay
     commands = zip(relay.command_log, relay.commands, strict=True) if relay else ()
     commands = [
         summary + " exactly" * (b"endpoint-learning" in command) for summary, command in commands
     ]
-    lines = [f"event: {each}" for each in steps] + recording_of(harness)
-    lines += [f"relay: {each}" for each in commands]
+    lines = [f"event: {step}" for step in steps] + recording_of(harness)
+    lines += [f"relay: {command}" for command in commands]
     assert_as_recorded(request, f"seed {seed:03}", lines)
     for _ in range(5):  # from here on no phone sends anything
         harness.world.wait(50)

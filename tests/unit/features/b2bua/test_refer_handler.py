@@ -134,9 +134,9 @@ def test_policy_runs_again_when_transfer_target_redirects(tmp_path):
     alice.enter_dialog(response.message, caller=True)
     refer = alice.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>", cseq="9")
     kit.receive(refer, source=alice.address)
-    (called,) = kit.advance(0)
-    carol = ScriptedPhone("carol", called.to)
-    carol.received.append(called.message)
+    (new_invite,) = kit.advance(0)
+    carol = ScriptedPhone("carol", new_invite.to)
+    carol.received.append(new_invite.message)
     moved = carol.reply(302, "INVITE", contact="sip:dave@example.com")
     onward = kit.receive(moved, source=carol.address)[-1]
     assert onward.line == "INVITE sip:dave@192.0.2.4:5060"

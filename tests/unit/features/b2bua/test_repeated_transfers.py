@@ -41,8 +41,8 @@ def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):
     harness.advance(1)
     harness.answer(first, build_sdp(7000, host="192.0.2.1"))
     harness.answer(harness.carrier, CARRIER_SDP)
-    dialog_records = [decode(*each) for each in harness.world.dialog_table.scan(0, 100)[0]]
-    calls = {each.callees[0].tag: build_cdr(each) for each in dialog_records}
+    dialog_records = [decode(*row) for row in harness.world.dialog_table.scan(0, 100)[0]]
+    calls = {record.callees[0].tag: build_cdr(record) for record in dialog_records}
     joined = [calls[name]["joined"] for name in (b"102", b"103", b"101")]
     assert joined == [calls[name]["did"] for name in (b"101", b"102", b"102")]
 
@@ -68,18 +68,18 @@ def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
     assert harness.new_methods(harness.target)[-1] == "CANCEL"
 
 
-@pytest.mark.parametrize("lives", [True, False])
-def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, lives):
+@pytest.mark.parametrize("worker_survives", [True, False])
+def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, worker_survives):
     """A transfer is kept if workers survive it for a while."""
     harness = BlindTransfer(tmp_path)
     for _ in range(4):
         harness.world.start_worker()
-        for _ in range(1 + lives):
+        for _ in range(1 + worker_survives):
             harness.world.bridge_manager.in_dialog_sender.run_pending_dialog_actions(
                 transferred_call_key(harness)
             )
             harness.advance()
-    assert (b"500" in harness.transferor.last("NOTIFY").body) != lives
+    assert (b"500" in harness.transferor.last("NOTIFY").body) != worker_survives
 
 
 def complete_transfer(directory, policy=None):
@@ -139,16 +139,16 @@ def test_ack_from_departed_transferor_is_not_bridged(tmp_path):
 
 def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
     harness = BlindTransfer(tmp_path)
-    bridge_manager, brought = harness.world.bridge_manager, []
+    bridge_manager, handed_over = harness.world.bridge_manager, []
     harness.answer(harness.target, TARGET_SDP)
     harness.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
-        not brought.append(data)
+        not handed_over.append(data)
     )
     assert bridge_manager.send_to_owning_worker(
         transferred_call_key(harness), harness.carrier.reply(200, "INVITE", SDP, body=CARRIER_SDP)
     )
     harness.world.worker.hand_over_to_call_id_owner = None
-    bridge_manager.on_worker_message(brought[0][1:])
+    bridge_manager.on_worker_message(handed_over[0][1:])
     harness.advance()
     assert harness.new_methods(harness.carrier) == ["INVITE", "ACK"]
 
@@ -167,7 +167,8 @@ def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
         DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0
     )
     expected = [
-        bridge_manager.is_transfer_active(each, key) for each in (key, b"new", b"music", b"other")
+        bridge_manager.is_transfer_active(call_key, key)
+        for call_key in (key, b"new", b"music", b"other")
     ]
     assert expected == [step == STEP_CALLING_TARGET] * 3 + [False]
 
@@ -177,9 +178,9 @@ class LoopbackTransfer(BlindTransfer):
 
     def deliver(self, sent) -> None:
         super().deliver(sent)
-        for one in sent:
-            if one.to == self.world.listeners[0]:
-                self.deliver(self.world.deliver(one.data, one.to))
+        for datagram in sent:
+            if datagram.to == self.world.listeners[0]:
+                self.deliver(self.world.deliver(datagram.data, datagram.to))
 
     def respond_again(self, phone, data: bytes) -> list[str]:
         """Send a response from `phone` and return the methods of the requests it triggers."""

@@ -183,7 +183,7 @@ def test_transferee_is_not_moved_into_ended_call():
 
 
 @pytest.mark.parametrize(
-    ("change", "is_it"),
+    ("change", "expected"),
     [
         (lambda record, leg: None, True),
         (lambda record, leg: setattr(leg, "state", DialogState.DELETED), False),
@@ -201,7 +201,7 @@ def test_transferee_is_not_moved_into_ended_call():
         (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
     ],
 )
-def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
+def test_consultation_call_must_be_live_and_include_transferor(change, expected):
     """Otherwise the Replaces is passed to the transfer target, whose phone may know the dialog."""
     call = Call()
     (before,) = call.records()
@@ -214,7 +214,7 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
         bridge_manager, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
     )
     assert (consultation and consultation[0]) == (
-        CallEndpoint(before.key, before.did.encode(), leg.tag, True) if is_it else None
+        CallEndpoint(before.key, before.did.encode(), leg.tag, True) if expected else None
     )
 
 
@@ -272,13 +272,13 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, methods):
     bridge_manager.in_dialog_sender.run_pending_dialog_actions(dialog.key)
     (invite,) = kit.world.collect()
     sent = kit.answer(invite, status) + kit.advance(1)
-    assert [each.message.method for each in sent][: len(methods)] == methods
-    assert {each.to.host for each in sent} == {b"192.0.2.3"}
+    assert [datagram.message.method for datagram in sent][: len(methods)] == methods
+    assert {datagram.to.host for datagram in sent} == {b"192.0.2.3"}
     assert bridge_manager.load_dialog(dialog.key).record().state == DialogState.DELETED
     assert not bridge_manager.load_dialog(dialog.key).record().transfer_state
     assert not bridge_manager.transfers
     again = kit.answer(invite, status) + kit.advance(0)
-    assert [each.message.method for each in again] == ["ACK"]
+    assert [datagram.message.method for datagram in again] == ["ACK"]
     kit.advance(10)
     assert status == 200 or kit.world.remaining_state()[0] == servers, (
         "the locally generated INVITE has been acknowledged"
@@ -291,11 +291,11 @@ def test_worker_that_owns_call_is_notified_to_continue():
     bridge_manager, worker = kit.world.bridge_manager, kit.world.worker
     both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
     dialog = create_originated_call(bridge_manager.tracker, *both, {}, (b"one", b"two"))
-    brought: list[tuple[int, bytes, bytes]] = []
-    worker.hand_over_to_call_id_owner = lambda *notice: not brought.append(notice)
+    handed_over: list[tuple[int, bytes, bytes]] = []
+    worker.hand_over_to_call_id_owner = lambda *notice: not handed_over.append(notice)
     bridge_manager.notify_owning_worker(dialog.key)
     assert kit.world.collect() == []
-    ((listener, _, data),) = brought
+    ((listener, _, data),) = handed_over
     assert (listener, data[0]) == (INTERNAL_MESSAGE_LISTENER_ID, DIALOG_WORK_DUE_MESSAGE_TYPE)
     assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
     worker.hand_over_to_call_id_owner = None
@@ -355,12 +355,12 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
-    talkers = [
+    parties = [
         (dialog_record, CallEndpoint(dialog_record.key, b"", b"x", True))
         for dialog_record in (first, second)
     ]
     assert (
-        resume.billed_user_for_transfer_command(PolicyKit().world.worker, talkers).aor
+        resume.billed_user_for_transfer_command(PolicyKit().world.worker, parties).aor
         == b"bob@example.com"
     )
 

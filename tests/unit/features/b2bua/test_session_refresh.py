@@ -28,13 +28,13 @@ class SessionTimerTransfer(RandomTransfer):
     """
 
     def __init__(self, directory, policy, has_relay: bool = False) -> None:
-        async def standing(request) -> None:
+        async def b2bua_policy(request) -> None:
             if request.method == "INVITE" and not request.in_dialog:
                 request.stand_between()
             await policy(request)
 
         self.has_relay = has_relay
-        super().__init__(directory, standing)
+        super().__init__(directory, b2bua_policy)
         self.respond("103", 180)
 
     def connect(self, sdp: str) -> None:
@@ -162,7 +162,9 @@ def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     harness.respond("102")
     harness.world.start_worker()
     harness.sweep_three_times()
-    assert {one.body for one in harness.target.received if one.is_request} == {invite.body}
+    assert {message.body for message in harness.target.received if message.is_request} == {
+        invite.body
+    }
 
 
 def assert_refreshed(harness: SessionTimerTransfer, *names: str) -> None:
@@ -190,10 +192,10 @@ def complete_transfer(
 
     harness = SessionTimerTransfer(directory, policy, has_relay)
     harness.accept("103", SDP_BY_PARTY["103"])
-    while able := [
+    while pending := [
         name for name in harness.phones if name != "moh" and harness.pending_methods(name)
     ]:
-        harness.respond(able[0]), harness.advance()
+        harness.respond(pending[0]), harness.advance()
     return harness
 
 

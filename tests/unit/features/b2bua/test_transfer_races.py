@@ -24,11 +24,14 @@ def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, party, live, steps)
     """The outcome is two bridged legs, no call, or the original call."""
     harness = AutoAnswerTransfer(tmp_path)
     harness.respond_to_pending(steps)
-    leaver = getattr(harness, party)
-    is_busy = leaver is harness.target and not steps
-    harness.send(leaver, leaver.reply(486, "INVITE") if is_busy else leaver.in_dialog("BYE"))
+    leaving_party = getattr(harness, party)
+    is_busy = leaving_party is harness.target and not steps
+    harness.send(
+        leaving_party,
+        leaving_party.reply(486, "INVITE") if is_busy else leaving_party.in_dialog("BYE"),
+    )
     for _ in range(2):
-        harness.respond_to_pending(9, leaver)
+        harness.respond_to_pending(9, leaving_party)
         harness.advance(40)
     assert harness.world.dialog_table.count_early_and_active() == (0, int(live[steps]))
 
@@ -74,20 +77,20 @@ def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     assert (ack.cseq, b"a=inactive" in ack.body) == (message.cseq, True)
 
 
-@pytest.mark.parametrize("is_elsewhere", [False, True])
-def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_elsewhere):
+@pytest.mark.parametrize("is_on_other_worker", [False, True])
+def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_on_other_worker):
     harness = AttendedTransfer(tmp_path)
     harness.respond_to_pending(9)
-    third, carrier, brought = harness.target, harness.carrier, []
+    third, carrier, handed_over = harness.target, harness.carrier, []
     harness.send(third, third.in_dialog("INFO", cseq="7"))
     harness.world.start_worker()
     harness.world.worker.hand_over_to_call_id_owner = lambda *notice: (
-        brought.append(parse(notice[2])) or is_elsewhere
+        handed_over.append(parse(notice[2])) or is_on_other_worker
     )
     harness.send(carrier, carrier.reply(200, "INFO"))
-    messages = [each for each in third.received if each.cseq_method == "INFO"]
-    names = [(each.call_id, each.cseq) for each in brought + messages]
-    assert names == [(b"consultation", 7)] * (1 if is_elsewhere else 2)
+    messages = [message for message in third.received if message.cseq_method == "INFO"]
+    names = [(message.call_id, message.cseq) for message in handed_over + messages]
+    assert names == [(b"consultation", 7)] * (1 if is_on_other_worker else 2)
 
 
 @pytest.mark.parametrize(("requester", "other"), [("alice", "carol"), ("carol", "alice")])

@@ -98,9 +98,9 @@ def test_remote_party_is_not_disclosed_by_default(harness):
     ring(harness, "101", "102")
     for name, direction in (("102", "recipient"), ("101", "initiator")):
         body = next(
-            each.body.decode()
-            for each in reversed(harness.phones["103"].notified)
-            if each.from_uri == f"sip:{name}@example.com".encode()
+            notify.body.decode()
+            for notify in reversed(harness.phones["103"].notified)
+            if notify.from_uri == f"sip:{name}@example.com".encode()
         )
         dialog = body.partition("<dialog ")[2].partition("</dialog>")[0]
         assert dialog.split("\n")[0] == f'id="1" direction="{direction}">'
@@ -348,12 +348,16 @@ def test_notify_waits_for_response_to_previous_one(harness, status):
     ring(harness, "101", "102")
     answer(harness, "101", "102")
     hang_up(harness, "101", "102")
-    notified = {(each.from_uri, each.cseq) for each in watcher.received if each.method == "NOTIFY"}
+    notified = {
+        (message.from_uri, message.cseq)
+        for message in watcher.received
+        if message.method == "NOTIFY"
+    }
     assert len(notified) == 4, "two initial NOTIFYs, and the first change for each subscription"
     harness.advance(9)  # a watcher that has responded before gets a longer timeout
     watcher.status = status
     harness.advance(5)
-    assert {each.cseq for each in watcher.notified[-2:]} == {watcher.notified[-1].cseq}
+    assert {notify.cseq for notify in watcher.notified[-2:]} == {watcher.notified[-1].cseq}
     assert watcher.blf_states == {"101": "terminated", "102": "terminated"}
 
 
@@ -390,12 +394,15 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
         del harness.phones["101"].subscriptions["102"]
     harness.advance(1)
     ring(harness, "102", "101")
-    notified = [each.call_id for each in harness.phones["101"].notified]
+    notified = [notify.call_id for notify in harness.phones["101"].notified]
     assert notified == [b"w2", b"w2"]
     watchers = harness.world.worker.dialog_tracker.subscriptions.list_subscriptions(
         b"102@example.com"
     )
-    assert [each.call_id for each in watchers if not each.is_unresponsive] == [b"another", b"w2"]
+    assert [watcher.call_id for watcher in watchers if not watcher.is_unresponsive] == [
+        b"another",
+        b"w2",
+    ]
 
 
 def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
@@ -1006,7 +1013,7 @@ def test_call_answered_by_voicemail_leaves_blf_idle(tmp_path):
 
 def test_keys_for_a_user_and_its_alias_coexist_on_one_phone(office_with_database):
     assert [
-        subscribe_with_password(office_with_database, each) for each in ("102", "reception")
+        subscribe_with_password(office_with_database, user) for user in ("102", "reception")
     ] == [200, 200]
     office_with_database.world.worker.features[Authentication] = None
     ring(office_with_database, "101", "102")

@@ -59,44 +59,44 @@ class RandomCall:
     def send(self, line: Line, data: bytes) -> None:
         self.harness.send(line.phone, data)
 
-    def sides(self, chance: random.Random) -> list[Line]:
-        return chance.sample([self.caller, self.callee], 2)
+    def sides(self, rng: random.Random) -> list[Line]:
+        return rng.sample([self.caller, self.callee], 2)
 
     # -- User actions; each returns True if the call is over --
 
-    def answer(self, chance: random.Random) -> bool:
+    def answer(self, rng: random.Random) -> bool:
         self.send(self.callee, self.callee.reply(200, "INVITE"))
         self.send(self.caller, self.caller.ack(self.caller.final_response()))
         self.rings = False
         return False
 
-    def decline(self, chance: random.Random) -> bool:
+    def decline(self, rng: random.Random) -> bool:
         self.send(self.callee, self.callee.reply(486, "INVITE"))
         self.send(self.caller, self.caller.ack(self.caller.final_response()))
         return True
 
-    def cancel(self, chance: random.Random) -> bool:
+    def cancel(self, rng: random.Random) -> bool:
         self.send(self.caller, self.caller.cancel())
         self.send(self.callee, self.callee.reply(200, "CANCEL"))
         self.send(self.callee, self.callee.reply(487, "INVITE"))
         return True
 
-    def hold(self, chance: random.Random) -> bool:
-        line, other = self.sides(chance)
+    def hold(self, rng: random.Random) -> bool:
+        line, other = self.sides(rng)
         self.send(line, line.in_dialog("INVITE"))
         self.send(other, other.reply(200, "INVITE"))
         self.send(line, line.ack(line.final_response()))
         return False
 
-    def hang_up(self, chance: random.Random) -> bool:
-        line, other = self.sides(chance)
+    def hang_up(self, rng: random.Random) -> bool:
+        line, other = self.sides(rng)
         self.send(line, line.in_dialog("BYE"))
         self.send(other, other.reply(200, "BYE"))
         return True
 
-    def refer(self, chance: random.Random, to: str) -> str:
+    def refer(self, rng: random.Random, to: str) -> str:
         """Send a REFER and a BYE from one party; return the name of the transferee."""
-        line, other = self.sides(chance)
+        line, other = self.sides(rng)
         self.send(line, line.in_dialog("REFER", headers=f"Refer-To: <sip:{to}@example.com>"))
         self.send(other, other.reply(202, "REFER"))
         self.send(line, line.in_dialog("BYE"))
@@ -104,20 +104,20 @@ class RandomCall:
         return other.name
 
 
-def expected_states(talks: list[RandomCall]) -> dict[str, str]:
+def expected_states(calls: list[RandomCall]) -> dict[str, str]:
     """Return the expected BLF states: ringing takes precedence, and a caller is busy."""
     blf_states = dict.fromkeys(NAMES, "terminated")
-    for talk in sorted(talks, key=lambda talk: talk.rings):
-        caller, callee = talk.names
+    for call in sorted(calls, key=lambda call: call.rings):
+        caller, callee = call.names
         if blf_states[caller] != "early":
             blf_states[caller] = "confirmed"
-        blf_states[callee] = "early" if talk.rings else "confirmed"
+        blf_states[callee] = "early" if call.rings else "confirmed"
     return blf_states
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_blf_always_matches_call_state(tmp_path, seed):
-    chance, harness, talks = random.Random(seed), Harness(tmp_path, *NAMES), []
+    rng, harness, calls = random.Random(seed), Harness(tmp_path, *NAMES), []
     harness.world.worker.features[CallTracker].stores_sdp = False  # so that REFER is relayed
     for watcher in NAMES:
         for user in NAMES:
@@ -126,26 +126,26 @@ def test_blf_always_matches_call_state(tmp_path, seed):
     for _ in range(40):
         is_late = harness.phones["cisco"].status == 0
         # it leaves some NOTIFYs without a response
-        harness.phones["cisco"].status = chance.choice([200, 200, 0])
-        free = [name for name in NAMES if sum(name in talk.names for talk in talks) < 2]
-        if len(free) > 1 and (not talks or chance.random() < 0.4):
-            talks.append(RandomCall(harness, *chance.sample(free, 2)))
+        harness.phones["cisco"].status = rng.choice([200, 200, 0])
+        free = [name for name in NAMES if sum(name in call.names for call in calls) < 2]
+        if len(free) > 1 and (not calls or rng.random() < 0.4):
+            calls.append(RandomCall(harness, *rng.sample(free, 2)))
         else:
-            talk = talks.pop(chance.randrange(len(talks)))
-            if talk.rings:
-                is_over = chance.choice([talk.answer, talk.answer, talk.decline, talk.cancel])
+            call = calls.pop(rng.randrange(len(calls)))
+            if call.rings:
+                is_over = rng.choice([call.answer, call.answer, call.decline, call.cancel])
             else:
-                is_over = chance.choice([talk.hold, talk.hang_up, talk.hang_up])
-            others = [name for name in free if name not in talk.names]
-            if not talk.rings and others and chance.random() < 0.3:
-                to = chance.choice(others)
-                talks.append(RandomCall(harness, talk.refer(chance, to), to))
-            elif not is_over(chance):
-                talks.append(talk)
+                is_over = rng.choice([call.hold, call.hang_up, call.hang_up])
+            others = [name for name in free if name not in call.names]
+            if not call.rings and others and rng.random() < 0.3:
+                to = rng.choice(others)
+                calls.append(RandomCall(harness, call.refer(rng, to), to))
+            elif not is_over(rng):
+                calls.append(call)
         harness.advance(5 if is_late else 1.1)
         for name, phone in harness.phones.items():
             if phone.status == 0:  # it gets the remaining updates once it responds
                 continue
-            expected = expected_states(talks)
+            expected = expected_states(calls)
             del expected[name]
-            assert phone.blf_states == expected, [(talk.names, talk.rings) for talk in talks]
+            assert phone.blf_states == expected, [(call.names, call.rings) for call in calls]

@@ -35,7 +35,7 @@ def harness(tmp_path) -> Harness:
 def test_only_subscribe_for_local_user_is_served(harness, uri, lines, status):
     phone = harness.phones["101"]
     responses = harness.send(phone, phone.request("SUBSCRIBE", uri, headers=lines))
-    assert [each.status for each in responses] == ([status] if status else [])
+    assert [response.status for response in responses] == ([status] if status else [])
 
 
 def test_subscribe_in_call_dialog_is_forwarded(tmp_path):
@@ -200,10 +200,10 @@ def test_notifier_iteration_does_limited_work(harness, monkeypatch):
     for number in (1, 2):
         harness.advance()
         notifies = [
-            each
+            message
             for user in ("102", "103")
-            for each in harness.phones[user].received
-            if each.method == "OPTIONS"
+            for message in harness.phones[user].received
+            if message.method == "OPTIONS"
         ]
         assert (len(watcher.notified) - notify_count, len(notifies)) == (number, number)
 
@@ -216,7 +216,9 @@ def test_refresh_keeps_to_tag_and_route_set(harness):
         phone.subscriptions.clear()
         first = harness.subscribe("101", "102", headers=f"Record-Route: {route}", **names)
         again = [harness.subscribe("101", "102") for _ in range(2)]
-        assert [(each.status, each.to_tag) for each in again] == [(200, first.to_tag)] * 2
+        assert [(response.status, response.to_tag) for response in again] == [
+            (200, first.to_tag)
+        ] * 2
         (watcher,) = subscriptions.list_subscriptions(b"102@example.com")
         assert (watcher.path, watcher.is_unresponsive) == (route.encode(), False)
 
@@ -250,4 +252,6 @@ def test_registered_user_unknown_to_database_can_be_watched(harness, tmp_path):
     line = credentials(harness.subscribe("101", "104"), "SUBSCRIBE", uri, "101", "secret")
     harness.send(phone, phone.request("SUBSCRIBE", uri, headers=f"Event: dialog|{line}"))
     harness.deliver(harness.world.wait(20))
-    assert [each.status for each in phone.received if each.to_uri == uri.encode()][-1] == 200
+    assert [message.status for message in phone.received if message.to_uri == uri.encode()][
+        -1
+    ] == 200

@@ -163,6 +163,6 @@ def test_peers_get_cancel_reason_if_a_branch_has_not_responded(tmp_path, ringing
     flow.run([f"reply {name} 180" for name in ringing])
     alice = flow.phones["alice"]
     flow.deliver(alice, alice.cancel().replace(b"CSeq", COMPLETED_ELSEWHERE.encode() + b"\r\nCSeq"))
-    assert [COMPLETED_ELSEWHERE.encode() in each for each in notices] == [True] * (
+    assert [COMPLETED_ELSEWHERE.encode() in notice for notice in notices] == [True] * (
         len(ringing) == 1
     )

@@ -299,9 +299,9 @@ def test_reason_phrase_is_truncated_also_after_crash(tmp_path: Path) -> None:
 
 def test_undeliverable_bye_is_retried(flow: Flow) -> None:
     flow.run(["down 192.0.2.2:5060", "end alice-2"])
-    assert [each.split()[:3] for each in flow.run(["sweep"])[1:]] == [["alice", "<-", "BYE"]]
+    assert [line.split()[:3] for line in flow.run(["sweep"])[1:]] == [["alice", "<-", "BYE"]]
     flow.run(["up 192.0.2.2:5060", "reply alice 200 BYE", "wait 3"])
-    assert [each.split()[:3] for each in flow.run(["sweep"])[1:]] == [["bob", "<-", "BYE"]]
+    assert [line.split()[:3] for line in flow.run(["sweep"])[1:]] == [["bob", "<-", "BYE"]]
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -442,7 +442,7 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
         )
         flow.describe(flow.world.collect())
         flow.run([f"reply bob {status}"] * 2)
-    assert [each.status for each in statuses] == [200, 200, 488]
+    assert [response.status for response in statuses] == [200, 200, 488]
 
 
 def test_options_sent_instead_of_reinvite_ping_has_same_end_reason(flow: Flow) -> None:

@@ -52,11 +52,11 @@ class Nodes:
         """Replicate the first node's record of the call to the current node."""
         table = self.flow.world.dialog_table
         for key, remote in self.up:
-            local, stamp = table.read_with_commit_stamp(key)
+            local, commit_stamp = table.read_with_commit_stamp(key)
             body = remote if local is None else DialogCodec().merge(local, remote)
             assert table.commit(
                 key,
-                stamp,
+                commit_stamp,
                 body,
                 get_u32(body, NEXT_CHECK_TIME_OFFSET),
                 dialog_gauge_increment(body[STATE_OFFSET]),

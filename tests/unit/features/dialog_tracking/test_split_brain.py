@@ -55,7 +55,7 @@ def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node
     invite, _ = time_out_without_peer(node, state)
     assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
     assert [
-        each.failure_status for each in load_setup_state(node.dialog.encoded_record).branches
+        branch.failure_status for branch in load_setup_state(node.dialog.encoded_record).branches
     ] == [408, 0]
 
 
@@ -200,8 +200,10 @@ def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, byte
 
 def test_route_gives_an_unreplicated_call_the_carriers_cseq(node: Node) -> None:
     invite, answer, _ = answer_through_peer(node)
-    assert [each.message.cseq for each in node.answer(invite, 200)] == [answer.message.cseq]
-    assert [each.message.cseq for each in node.follow_up(answer, "ACK")] == [invite.message.cseq]
+    assert [datagram.message.cseq for datagram in node.answer(invite, 200)] == [answer.message.cseq]
+    assert [datagram.message.cseq for datagram in node.follow_up(answer, "ACK")] == [
+        invite.message.cseq
+    ]
     (hold,) = requests(node.follow_up(answer, "INVITE"))
     assert responses(node.answer(hold, 200))[0].message.cseq == hold.message.cseq - 1
 
@@ -305,10 +307,10 @@ def ring_through_peer(node: Node, is_registered: bool = True) -> Sent:
 def test_cancel_of_an_unknown_call_reaches_its_carrier(node: Node) -> None:
     invite = ring_through_peer(node)
     cancels = node.hang_up()
-    assert summary(cancels) == [f"CANCEL {each}" for each in (NORTH, NORTH, SOUTH, VOICEMAIL)]
+    assert summary(cancels) == [f"CANCEL {host}" for host in (NORTH, NORTH, SOUTH, VOICEMAIL)]
     right, sent = cancels.pop(1), invite.message
     assert (right.message.branch, right.message.cseq) == (sent.branch, sent.cseq)
-    assert [node.answer(each, 481) for each in cancels] == [[], [], []]
+    assert [node.answer(cancel, 481) for cancel in cancels] == [[], [], []]
     replies = node.answer(right, 200) + node.answer(invite, 487)
     assert [(x.message.status, x.message.cseq) for x in replies] == [
         (200, sent.cseq - 1),
@@ -394,7 +396,7 @@ def test_answer_of_a_gateway_that_only_the_peer_has_called_is_billed_to_it(node:
     forget_call(node)
     node.takeover.store.commit_record(node.key, 0, record)
     assert summary(node.answer(south, 200)) == ["200"]
-    assert [node.dialog.extension(each) for each in (b"gateways", b"number")] == [
+    assert [node.dialog.extension(name) for name in (b"gateways", b"number")] == [
         b"north south",
         south.message.request_uri[4:].partition(b"@")[0],
     ]

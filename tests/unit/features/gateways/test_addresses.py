@@ -72,10 +72,10 @@ class Node:
         self.world.sync_clock()
         self.addresses.refresh_addresses()
         gateways = [
-            self.worker.features[Gateways].sources.find_gateway(each, b"")
-            for each in (NORTH, MOVED)
+            self.worker.features[Gateways].sources.find_gateway(source, b"")
+            for source in (NORTH, MOVED)
         ]
-        return [each.name if each else "" for each in gateways]
+        return [gateway.name if gateway else "" for gateway in gateways]
 
 
 def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
@@ -233,12 +233,12 @@ def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
     source = GatewayDefinitionSource(Path(), table)
     keep_uri_set = SETS["carriers"].model_copy(update={"keep_uri": True})
     source.reload_if_changed({**SETS, "kept": keep_uri_set, "again": SETS["carriers"]})
-    assert [(each.name, each.aor) for each in unique_gateway_entries(source.gateway_sets)] == [
+    assert [(entry.name, entry.aor) for entry in unique_gateway_entries(source.gateway_sets)] == [
         ("north", "sip:north.example.net"),
         ("south", "sip:192.0.2.60"),
     ]
     first, keep_uri_set, again = (
-        each.members[0] for each in build_gateways(source, table).sets.values()
+        gateway_set.members[0] for gateway_set in build_gateways(source, table).sets.values()
     )
     assert (first is again, first.keeps_request_uri, keep_uri_set.keeps_request_uri) == (
         True,
@@ -258,7 +258,7 @@ def test_explicit_registrar_overrides_account_domain():
     source.reload_if_changed(
         {"a": GatewaySetSettings.model_validate({"members": {"north": settings}})}
     )
-    assert [each.registrar for each in unique_gateway_entries(source.gateway_sets)] == [
+    assert [entry.registrar for entry in unique_gateway_entries(source.gateway_sets)] == [
         "sip:r.example"
     ]
 

@@ -187,14 +187,18 @@ def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> No
 
     def second() -> Sent:
         """Return the INVITE sent to the gateway's second address."""
-        return [each for each in requests(kit.advance(4.1)) if each.to.host == b"192.0.2.49"][-1]
+        return [
+            request for request in requests(kit.advance(4.1)) if request.to.host == b"192.0.2.49"
+        ][-1]
 
     for _ in range(4):
         assert call(kit).to.host == b"192.0.2.48"
         sent = kit.answer(second(), 407, headers=challenge())
-        assert [each.to.host for each in requests(sent)] == [b"192.0.2.48"]
+        assert [request.to.host for request in requests(sent)] == [b"192.0.2.48"]
         sent = kit.answer(second(), 486)
-        assert [each.line for each in sent if not each.line.startswith("ACK")] == ["486 Answer"]
+        assert [datagram.line for datagram in sent if not datagram.line.startswith("ACK")] == [
+            "486 Answer"
+        ]
     assert kit.log == []
 
 
@@ -236,15 +240,19 @@ def test_call_waits_for_quota_unused_by_other_node(
 
     give(0)
     kit.gateway("north", **north)
-    found = kit.request("INVITE", "sip:+4930@example.com")
+    output = kit.request("INVITE", "sip:+4930@example.com")
     give(channels)
-    found += kit.advance(CHANNEL_QUOTA_WAIT_S)
+    output += kit.advance(CHANNEL_QUOTA_WAIT_S)
     if others:
-        found += kit.answer(found[-1], 503)[1:]
-    found = [
-        each for each in found + kit.advance(CHANNEL_QUOTA_WAIT_S) if each.message.status != 100
+        output += kit.answer(output[-1], 503)[1:]
+    output = [
+        datagram
+        for datagram in output + kit.advance(CHANNEL_QUOTA_WAIT_S)
+        if datagram.message.status != 100
     ]
-    assert [(each.line.split()[0], round(each.at - kit.world.started, 1)) for each in found] == sent
+    assert [
+        (datagram.line.split()[0], round(datagram.at - kit.world.started, 1)) for datagram in output
+    ] == sent
 
 
 def test_unroutable_gateway_does_not_break_source_matching_of_others(tmp_path: Path) -> None:
@@ -377,10 +385,10 @@ def test_routes_are_selected_by_group_of_caller(tmp_path: Path) -> None:
         "bob@example.com": 7,
         "eve@example.net": 7,
     }
-    found = [
+    output = [
         kit.request("MESSAGE", "sip:1@example.com", caller=f"sip:{caller}") for caller in CALLERS
     ]
-    assert [sent[-1].message.status for sent in found] == [299, 298, 299, 298]
+    assert [sent[-1].message.status for sent in output] == [299, 298, 299, 298]
 
 
 def test_dropped_request_is_not_sent_to_a_gateway(tmp_path: Path) -> None:

@@ -192,7 +192,7 @@ def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
         ::-1
     ]  # SRV records are reordered on each lookup
     (again,) = kit.answer(datagram, 503)
-    assert [each.to for each in (again, *kit.advance(1))] == [addresses[1]] * 2, (
+    assert [datagram.to for datagram in (again, *kit.advance(1))] == [addresses[1]] * 2, (
         "retransmitted after T1"
     )
     assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS_FIELD)) == ([], 0)

@@ -246,9 +246,9 @@ def test_attempts_rotate_addresses_and_credentials_go_to_challenger(
     names, uri = carrier.kit.world.names, "sip:pair.example.net"
     names[b"pair.example.net"] = (one, other)
     sent = [carrier.register(8 * attempt, attempt, uri=uri) for attempt in (1, 2, 3)]
-    assert [each.to for each in sent] == [one, other, one]
+    assert [datagram.to for datagram in sent] == [one, other, one]
     names[b"pair.example.net"] = (other, one)
-    assert [each.to for each in carrier.respond(sent[2], 401, **CHALLENGE)] == [one]
+    assert [datagram.to for datagram in carrier.respond(sent[2], 401, **CHALLENGE)] == [one]
 
 
 def test_unregister_is_authenticated_like_register(carrier: Carrier) -> None:

@@ -89,7 +89,7 @@ def test_first_gateway_gets_number_unchanged(kit: PolicyKit) -> None:
 )
 def test_strip_and_prefix_apply_except_to_emergency_numbers(kit, dialled, number):
     kit.gateway("north", up=False)
-    (invite,) = [each for each in kit.request("INVITE", dialled) if is_invite(each)]
+    (invite,) = [datagram for datagram in kit.request("INVITE", dialled) if is_invite(datagram)]
     assert str(invite) == f"192.0.2.51:5070 INVITE sip:{number}@192.0.2.51:5070"
 
 
@@ -127,8 +127,10 @@ def test_policy_limits_number_of_attempts_and_response_timeout(make_kit: KitFact
 @pytest.mark.parametrize("status", [404, 486, 603])
 def test_callee_rejection_is_forwarded_without_failover(kit: PolicyKit, status: int) -> None:
     sent = kit.answer(call(kit), status)
-    assert not [each for each in sent if is_invite(each)]
-    assert [each.message.status for each in sent if not each.message.is_request] == [status]
+    assert not [datagram for datagram in sent if is_invite(datagram)]
+    assert [datagram.message.status for datagram in sent if not datagram.message.is_request] == [
+        status
+    ]
 
 
 def test_no_failover_after_caller_cancels(kit: PolicyKit) -> None:
@@ -181,15 +183,15 @@ def test_resource_is_selected_and_counted_separately(make_kit: KitFactory) -> No
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     resources = {"south": "conf=1;pstn=1", "spare": "conf=1"}
     members[:] = [
-        Gateway(each.entry._replace(resource=resources.get(each.name, "calls")), each.row)
-        for each in members
+        Gateway(member.entry._replace(resource=resources.get(member.name, "calls")), member.row)
+        for member in members
     ]
 
     def called_hosts(resource: str) -> list[str]:
         nonlocal last
         sent = kit.request("INVITE", f"sip:{resource}@example.com")
         last = sent[-1]
-        return [str(each.to.host, "ascii") for each in sent if is_invite(each)]
+        return [str(datagram.to.host, "ascii") for datagram in sent if is_invite(datagram)]
 
     last: Sent | None = None
     assert [called_hosts("conf") for _ in range(3)] == [["192.0.2.51"], ["192.0.2.52"], []]
@@ -225,7 +227,7 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(
     kit = make_kit('await request.relay_to("carriers", resource="conf")')
     members = kit.world.worker.features[Gateways].sets["carriers"].members
     more = {"resource": "conf=1", "per_second": 1}
-    members[:] = [Gateway(each.entry._replace(**more), each.row) for each in members]
+    members[:] = [Gateway(member.entry._replace(**more), member.row) for member in members]
     first = call(kit)
     if outcome == "is late":
         kit.advance(4.1)
@@ -233,7 +235,9 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(
     if outcome == "rests":  # CPS limit reached for this second
         call(kit)
     profile_values = [
-        gateway_profile_value(name, each) for name in ("north", "south") for each in ("", "conf")
+        gateway_profile_value(name, resource)
+        for name in ("north", "south")
+        for resource in ("", "conf")
     ]
     assert [calls_on(kit, name) for name in profile_values] == counts
 
@@ -249,7 +253,9 @@ def test_least_loaded_order_is_computed_per_resource(make_kit: KitFactory) -> No
         for name in "12":
             kit.gateway(name, enabled=name in only)
         sent = kit.request("INVITE", f"sip:{resource}@example.com")
-        return "".join(str(each.to.host[-1:], "ascii") for each in sent if is_invite(each))
+        return "".join(
+            str(datagram.to.host[-1:], "ascii") for datagram in sent if is_invite(datagram)
+        )
 
     assert [chosen_gateway(*call_spec) for call_spec in [("a", "1")] * 3 + [("b", "2")] * 2] == [
         *"11122"
@@ -375,8 +381,10 @@ def test_policy_sets_gateway_timeouts(
     first = call(kit)
     if expected:
         kit.answer(first, 180)
-    datagrams = [each for each in kit.advance(after) if each.message.is_request]
-    assert [each.message.method for each in datagrams if each.data != first.data] == expected
+    datagrams = [datagram for datagram in kit.advance(after) if datagram.message.is_request]
+    assert [
+        datagram.message.method for datagram in datagrams if datagram.data != first.data
+    ] == expected
 
 
 def test_gateway_call_statistics(kit: PolicyKit) -> None:
@@ -492,15 +500,15 @@ def test_same_key_selects_same_gateway_and_keeps_request_uri(
     seen = {}
     for user in ("alice", "bob", "carol", "dave"):
         invites = {
-            str(each)
+            str(datagram)
             for _ in range(3)
-            for each in kit.request("INVITE", f"sip:{user}@example.com")
-            if is_invite(each)
+            for datagram in kit.request("INVITE", f"sip:{user}@example.com")
+            if is_invite(datagram)
         }
         assert len(invites) == 1
         seen[user] = invites.pop()
         assert seen[user].endswith(f"INVITE sip:{user}@example.com")
-    assert len({each.partition(" ")[0] for each in seen.values()}) > 1
+    assert len({line.partition(" ")[0] for line in seen.values()}) > 1
 
 
 def test_request_from_gateway_is_identified_by_source_address(make_kit: KitFactory) -> None:

@@ -308,15 +308,19 @@ def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit
 
 
 @pytest.mark.parametrize(
-    "astray",
+    "rerouting",
     [
         '[target_for(request.uri.raw, "sip:192.0.2.70")]',
         'request.lookup("sip:eve@example.com")',
         'request.lookup("sip:zoe@example.com")',
     ],
 )
-def test_intermediate_hop_added_by_policy_gets_no_credentials(tmp_path: Path, astray: str) -> None:
-    kit = trunk_kit(tmp_path, RETARGETING_POLICY.replace('[target_for(b"sip:other@{}")]', astray))
+def test_intermediate_hop_added_by_policy_gets_no_credentials(
+    tmp_path: Path, rerouting: str
+) -> None:
+    kit = trunk_kit(
+        tmp_path, RETARGETING_POLICY.replace('[target_for(b"sip:other@{}")]', rerouting)
+    )
     kit.register("sip:eve@example.com", "sip:+4930@192.0.2.50", source="192.0.2.70:5060")
     kit.register("sip:zoe@example.com", "sip:+4930@192.0.2.50", path="<sip:192.0.2.70;lr>")
     (bye,) = kit.follow_up(answered_call(kit), "BYE")
@@ -397,7 +401,11 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
         (again,) = requests(kit.answer(kit.world.collect()[0], 407, headers=covers))
         digests.add(digest_params(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
-    assert (len(digests), statuses, [each.status for each in received]) == (2, [200] * 3, [200] * 3)
+    assert (len(digests), statuses, [message.status for message in received]) == (
+        2,
+        [200] * 3,
+        [200] * 3,
+    )
 
 
 def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -> None:
@@ -413,10 +421,10 @@ def test_challenge_to_cancelled_reinvite_yields_487(kit: PolicyKit, logins: int)
     """The re-INVITE comes from a phone that the gateway called."""
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060")
-    (called,) = requests(sent)
-    kit.follow_up(responses(kit.answer(called, 200))[0], "ACK")
+    (forwarded,) = requests(sent)
+    kit.follow_up(responses(kit.answer(forwarded, 200))[0], "ACK")
     (invite,) = requests(
-        callee_sends(kit, called, "INVITE", 1, "Contact: <sip:bob@192.0.2.2:5060>\n")
+        callee_sends(kit, forwarded, "INVITE", 1, "Contact: <sip:bob@192.0.2.2:5060>\n")
     )
     for _ in range(logins):
         (invite,) = requests(kit.answer(invite, 407, headers=challenge()))
@@ -433,9 +441,9 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     answered_call(kit)
     bridge_manager = kit.world.bridge_manager
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
-    leaver = CallEndpoint(key, b"", b"callee-5060", True)
+    leaving_party = CallEndpoint(key, b"", b"callee-5060", True)
     plan = make_server_initiated_transfer(
-        leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge"
+        leaving_party, b"sip:carol@example.com", b"chance", b"b2b_bridge"
     )
     assert bridge_manager.load_dialog(key).edit_record(
         lambda record: not store_transfer_state(record, plan)

@@ -206,13 +206,19 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin, _, _ = two_homes(tmp_path, messaging_policy)
     berlin.worker.features[HomeNodeRouter].peer_addresses[3] = b"203.0.113.1:5060"
-    payload, stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")
+    payload, commit_stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")
     (desk,), (mobile,) = decode(payload), decode(payload)
     mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
-    commit_location_record(berlin.location, b"bob@example.com", stamp, encode([desk, mobile]))
+    commit_location_record(
+        berlin.location, b"bob@example.com", commit_stamp, encode([desk, mobile])
+    )
     alice = ScriptedPhone("alice", address(PHONE_ADDRESSES["alice"]))
     sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
-    assert len({one.to for one in sent}) == len({one.message.branch for one in sent}) == 2
+    assert (
+        len({datagram.to for datagram in sent})
+        == len({datagram.message.branch for datagram in sent})
+        == 2
+    )
 
 
 def test_unresponsive_home_node_times_out_after_two_seconds(tmp_path):
@@ -286,10 +292,12 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     for port, token in ((5062, "=1"), (5064, "=2")):
         new_contact = contact.format(port).replace("=1", token)
         munich.deliver(mobile.register(contact=new_contact), mobile.at)
-    stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")[1]
+    commit_stamp = berlin.location.read_with_commit_stamp(b"bob@example.com")[1]
     payload = munich.location.read_with_commit_stamp(b"bob@example.com")[0]
-    commit_location_record(berlin.location, b"bob@example.com", stamp, payload)
-    (invite,) = (one for one in berlin.wait(0.4) if b";woken=" in one.message.request_uri)
+    commit_location_record(berlin.location, b"bob@example.com", commit_stamp, payload)
+    (invite,) = (
+        datagram for datagram in berlin.wait(0.4) if b";woken=" in datagram.message.request_uri
+    )
     assert invite.to.hostport == MUNICH
     invites = munich.deliver(invite.data, address(BERLIN.decode()))[1:]
-    assert [one.line for one in invites] == ["INVITE sip:bob@192.0.2.9:5062;wakes"]
+    assert [datagram.line for datagram in invites] == ["INVITE sip:bob@192.0.2.9:5062;wakes"]

@@ -264,7 +264,7 @@ def test_cancel_while_waiting_for_relay_forwards_no_invite(call):
     assert call.alice.received[-1].status == 487
     call.relay.respond()
     call.proxy.deliver(call.proxy.world.collect())
-    assert not [one for one in call.bob.received if one.method == "INVITE"]
+    assert not [message for message in call.bob.received if message.method == "INVITE"]
 
 
 def test_invite_waiting_for_relay_survives_worker_crash(call):
@@ -301,7 +301,7 @@ def test_responses_keep_their_order_while_waiting_for_relay(call):
     assert call.alice.received[-1].status == 100
     call.relay.respond()
     call.proxy.deliver(call.proxy.world.collect())
-    assert [one.status for one in call.alice.received[-2:]] == [183, 200]
+    assert [message.status for message in call.alice.received[-2:]] == [183, 200]
 
 
 @pytest.mark.parametrize("failure", ["silence", "error"])
@@ -318,7 +318,7 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
         proxy.wait(1)
         call.reply(call.bob, 486, "INVITE")
     assert first.pop_commands()
-    assert len([each for each in second.pop_commands() if each.startswith("offer")]) == 8
+    assert len([command for command in second.pop_commands() if command.startswith("offer")]) == 8
     relay_client = proxy.world.worker.features[MediaAnchor].relay_client
     assert (
         relay_client.is_relay_down(first.name)
@@ -471,17 +471,17 @@ def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
     carol = call.add_fork_target("carol", 3)
     call.send_invite()
     offers = call.relay.commands
-    assert [each[b"direction"] for each in offers] == [[b"inside", b"outside"]] * 2
-    assert {each[b"transport-protocol"] for each in offers} == {b"RTP/SAVP"}
+    assert [offer[b"direction"] for offer in offers] == [[b"inside", b"outside"]] * 2
+    assert {offer[b"transport-protocol"] for offer in offers} == {b"RTP/SAVP"}
     branches = {phone.last("INVITE").branch for phone in (call.bob, carol)}
-    assert {each[b"via-branch"] for each in offers} == branches
+    assert {offer[b"via-branch"] for offer in offers} == branches
     call.proxy.restart()  # the replacement worker must know which offer is answered
     for phone, status in ((call.bob, 183), (carol, 200)):
         call.reply(phone, status, "INVITE", sdp(6000))
         assert call.relay.commands[-1][b"via-branch"] == phone.last("INVITE").branch
     call.request(carol, "INVITE", sdp(6002)), call.reply(call.alice, 200, "INVITE", sdp(4002))
-    spoken = [each[b"transport-protocol"] for each in call.relay.commands[-3:]]
-    assert spoken == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], "each side's, whoever asks"
+    protocols = [command[b"transport-protocol"] for command in call.relay.commands[-3:]]
+    assert protocols == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], "each side's, whoever asks"
 
 
 @pytest.mark.parametrize(

@@ -117,16 +117,16 @@ def test_bridged_sdp_passes_through_both_relays(tmp_path):
     proxy.relay.pop_commands()
     assert call.request(carol, "INVITE", sdp(6002)) == 26_002
     assert call.reply(alice, 200, "INVITE", sdp(4002)) == 24_002
-    commands = [each.split() for each in proxy.relay.pop_commands()]
-    assert [each[0] for each in commands] == ["offer", "offer", "answer", "answer"]
-    assert [each[-1] for each in commands] == ["6002", "16002", "4002", "14002"]
-    assert [each[1:3] for each in commands[1:3]] == [
+    commands = [command.split() for command in proxy.relay.pop_commands()]
+    assert [command[0] for command in commands] == ["offer", "offer", "answer", "answer"]
+    assert [command[-1] for command in commands] == ["6002", "16002", "4002", "14002"]
+    assert [command[1:3] for command in commands[1:3]] == [
         ["bob", "alice2"]
     ] * 2  # with the tags of that leg
     assert call.request(alice, "INVITE", sdp(4004)) == 24_004
     proxy.relay.pop_commands()
     assert call.reply(carol, 488, "INVITE") == 0
-    undone = {each.rpartition(" ")[0] for each in proxy.relay.pop_commands()}
+    undone = {command.rpartition(" ")[0] for command in proxy.relay.pop_commands()}
     assert len(undone) == 4, "offer and answer of before, in both calls"
 
 
@@ -144,8 +144,8 @@ def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, crashes)
         proxy.restart()
     assert call.reply(alice, 200, "INVITE", sdp(4004)) == 24_004
     assert call.request(carol, "ACK", sdp(6004)) == 26_004
-    commands = [each.split() for each in proxy.relay.pop_commands()]
-    assert [each[0] for each in commands] == ["offer", "offer", "answer", "answer"]
+    commands = [command.split() for command in proxy.relay.pop_commands()]
+    assert [command[0] for command in commands] == ["offer", "offer", "answer", "answer"]
     expected = ("offer", "4004"), ("answer", "16004")
     assert [commands[0], commands[3]] == [[kind, "alice2", "bob", port] for kind, port in expected]
 

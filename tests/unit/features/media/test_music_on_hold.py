@@ -40,9 +40,9 @@ def park(proxy: MediaProxy, name: str) -> None:
 def test_music_starts_once_caller_is_parked(tmp_path):
     proxy, warned = parking_proxy(tmp_path, "/music.wav")
     park(proxy, "carrier")
-    kinds = [each.partition(" ")[0] for each in proxy.relay.pop_commands()]
+    kinds = [line.partition(" ")[0] for line in proxy.relay.pop_commands()]
     assert kinds == ["offer", "answer", "play"]
-    command = next(each for each in proxy.relay.commands if each[b"command"] == b"play media")
+    command = next(item for item in proxy.relay.commands if item[b"command"] == b"play media")
     assert command[b"file"] == b"/music.wav"
     assert command[b"repeat-times"] > 1_000
     assert warned == []
@@ -59,7 +59,7 @@ def test_music_stops_when_call_is_retrieved(tmp_path):
         proxy.wait(0)
     proxy.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=sdp(4_000)))
     proxy.wait(1)
-    commands = [each for each in proxy.relay.pop_commands() if " media " in each]
+    commands = [command for command in proxy.relay.pop_commands() if " media " in command]
     tag = carrier.final_response("").from_tag.decode()
     assert commands == [f"play media {tag}", f"stop media {tag}"]
 
@@ -70,7 +70,9 @@ def test_caller_parked_by_transfer_hears_music(tmp_path):
     proxy.send(call.bob, call.bob.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>"))
     proxy.wait(0)
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
-    assert [each for each in call.relay.pop_commands() if " media " in each][-1].startswith("play ")
+    assert [command for command in call.relay.pop_commands() if " media " in command][
+        -1
+    ].startswith("play ")
 
 
 def test_parked_call_keeps_relay_options_of_policy(tmp_path):
@@ -156,7 +158,7 @@ def test_transferee_hears_music_from_transferor_bye_until_target_answers(
         proxy.wait(0)
         step()
     proxy.wait(0)
-    commands = [each for each in call.relay.pop_commands() if " media " in each]
+    commands = [command for command in call.relay.pop_commands() if " media " in command]
     assert commands == ([f"play media {tag}", f"stop media {tag}"] if tag else [])
 
 
@@ -191,7 +193,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
     proxy.world.worker.features[MediaAnchor].music_file = "/music.wav"
     call.sweep(3)
     proxy.wait(0)
-    commands = [each for each in call.relay.pop_commands() if " media " in each]
+    commands = [command for command in call.relay.pop_commands() if " media " in command]
     assert commands == ["play media alice2"] * (leaves and not is_held)
 
 

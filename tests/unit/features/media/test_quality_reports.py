@@ -49,9 +49,9 @@ class Call:
 
     def send(self, phone: ScriptedPhone, data: bytes) -> None:
         for datagram in self.world.deliver(data, phone.at):
-            next(each for each in (self.alice, self.bob) if each.at == datagram.to).received.append(
-                datagram.message
-            )
+            next(
+                party for party in (self.alice, self.bob) if party.at == datagram.to
+            ).received.append(datagram.message)
 
     def report(self, phone: ScriptedPhone, text: str, **options: str) -> int:
         """PUBLISH a quality report from `phone` and return the response status."""

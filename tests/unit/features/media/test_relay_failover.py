@@ -249,8 +249,8 @@ def test_webrtc_and_plain_phones_each_get_a_suitable_offer(tmp_path):
         for n, name in enumerate(("carol", "dave"), 3)
     ]
     call.send_invite()
-    kinds = {each.get(b"via-branch"): each[b"ICE"] for each in call.relay.commands}
-    expected = {each.last("INVITE").branch: b"force" for each in browsers}
+    kinds = {command.get(b"via-branch"): command[b"ICE"] for command in call.relay.commands}
+    expected = {browser.last("INVITE").branch: b"force" for browser in browsers}
     assert kinds == {None: b"remove"} | expected
     call.reply(browsers[0], 200, "INVITE", sdp(6000))
     assert call.relay.commands[-1][b"ICE"] == b"remove"
@@ -274,8 +274,8 @@ def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
     call = Call(MediaProxy(tmp_path, policy))
     call.send_invite()
     call.reply(call.bob, 486, "INVITE")
-    branches = {each.branch for each in call.bob.received if each.method == "INVITE"}
-    assert {each[b"via-branch"] for each in call.relay.commands} == branches
+    branches = {message.branch for message in call.bob.received if message.method == "INVITE"}
+    assert {command[b"via-branch"] for command in call.relay.commands} == branches
     assert len(branches) == 2
 
 

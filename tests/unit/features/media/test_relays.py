@@ -116,18 +116,18 @@ def test_removed_relay_still_gets_delete_for_its_calls(call):
 
 def test_disabled_relay_gets_no_new_calls(tmp_path):
     proxy = MediaProxy(tmp_path, relay_count=2)
-    relay_client, (aside, other) = (
+    relay_client, (disabled, other) = (
         proxy.world.worker.features[MediaAnchor].relay_client,
         proxy.relays,
     )
     members = list(relay_client.relays_by_name.values())
-    relay_client.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
+    relay_client.set_relays({0: members, 1: members}, {(0, disabled.name), (1, other.name)})
     call = Call(proxy)
     for _ in range(6):
         call.send_invite()
         call.reply(call.bob, 486, "INVITE")
-    assert (len(aside.pop_commands()), len(other.pop_commands())) == (0, 6)
-    assert aside.name in relay_client.relays_by_name, "calls that it has go on"
+    assert (len(disabled.pop_commands()), len(other.pop_commands())) == (0, 6)
+    assert disabled.name in relay_client.relays_by_name, "calls that it has go on"
 
 
 def test_relays_share_calls_by_weight(tmp_path):
@@ -233,7 +233,7 @@ def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
     call.send_invite()
     full.respond()
     proxy.deliver(proxy.world.collect())
-    assert [len(each.calls) for each in (full, other)] == [0, 1]
+    assert [len(relay.calls) for relay in (full, other)] == [0, 1]
     assert other.pop_commands() == ["offer alice2 4000"] * 2
     for phone in (call.bob, carol):
         assert port_in(phone.last("INVITE")) == 14000
@@ -304,7 +304,7 @@ def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, options, offers):
 
 
 @pytest.mark.parametrize(
-    ("result", "is_sound"),
+    ("result", "is_valid"),
     [
         ({"sdp": "v=0", "recordings": ["/rec/1"]}, True),
         ({"recordings": ["/rec/1", 1]}, False),
@@ -312,8 +312,8 @@ def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, options, offers):
         ({"sdp": 1}, False),
     ],
 )
-def test_relay_result_is_validated(result, is_sound):
-    assert (parse_ng_response(bencode_dumps(result)) != UNPARSABLE_NG_RESPONSE_ERROR) == is_sound
+def test_relay_result_is_validated(result, is_valid):
+    assert (parse_ng_response(bencode_dumps(result)) != UNPARSABLE_NG_RESPONSE_ERROR) == is_valid
     assert parse_ng_response(bencode_dumps(result)[:-1]) == UNPARSABLE_NG_RESPONSE_ERROR
 
 

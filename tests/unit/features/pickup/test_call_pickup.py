@@ -125,7 +125,7 @@ def test_external_call_is_forked_to_picking_phone_with_replaces(kit):
     assert str(cancel) == f"{BOB} CANCEL sip:bob@{BOB}"
     kit.answer(cancel, 200)
     kit.answer(first, 487)
-    assert [each.message.status for each in kit.hang_up()] == [200, 487]
+    assert [datagram.message.status for datagram in kit.hang_up()] == [200, 487]
     assert kit.advance(6) == []
 
 
@@ -143,14 +143,14 @@ def test_call_that_ended_meanwhile_is_not_forked_to_picking_phone(kit, end):
     assert kit.advance(0.1) == []
 
 
-@pytest.mark.parametrize("is_elsewhere", [True, False])
-def test_worker_that_owns_call_rings_picking_phone(kit, is_elsewhere):
+@pytest.mark.parametrize("is_on_other_worker", [True, False])
+def test_worker_that_owns_call_rings_picking_phone(kit, is_on_other_worker):
     call_id, notices = ring(kit, CARRIER, "sip:+4930@carrier.example").message.call_id, []
     pick_up(kit, "sip:carol@example.com", password="secret")
     kit.world.worker.hand_over_to_call_id_owner = lambda listener, source, data: (
-        notices.append(data) or is_elsewhere
+        notices.append(data) or is_on_other_worker
     )
-    assert len(kit.advance(0.1)) == (0 if is_elsewhere else 1)
+    assert len(kit.advance(0.1)) == (0 if is_on_other_worker else 1)
     assert b"\r\nCall-ID: %b\r\n\r\n" % call_id in notices[0], (
         "the Call-ID selects the owning worker"
     )
@@ -172,14 +172,16 @@ def test_anonymous_pickup_is_authorized_by_credentials(kit, user, is_picked_up):
     sent = kit.request("INVITE", uri, caller=nobody, source=CAROL, headers=lines)
     assert sent[-1].message.status == (180 if is_picked_up else 403)
     expected = [f"192.0.2.70:5060 INVITE sip:carol@{CAROL}"] if is_picked_up else []
-    assert [str(each) for each in kit.advance(0.1)] == expected
+    assert [str(datagram) for datagram in kit.advance(0.1)] == expected
 
 
 def test_phone_without_replaces_support_gets_480(kit):
     ring(kit, CARRIER, "sip:+4930@carrier.example")
     _, invite = pick_up_external_call(kit)
     kit.answer(invite, 420)
-    assert [str(each) for each in kit.advance(5.1)] == [f"{CAROL} 480 Temporarily Unavailable"]
+    assert [str(datagram) for datagram in kit.advance(5.1)] == [
+        f"{CAROL} 480 Temporarily Unavailable"
+    ]
 
 
 @pytest.mark.parametrize("contact", ["dave@192.0.2.4:5060", "dave@10.0.0.4"])
@@ -190,7 +192,7 @@ def test_unregistered_picking_phone_is_called_at_its_source(kit, contact):
     own = {"caller": "sip:dave@example.com", "source": dave, "password": "secret"}
     own["headers"] = {"Contact": f"<sip:{contact}>"}
     assert kit.request("INVITE", "sip:*8bob@example.com", **own)[-1].message.status == 180
-    assert [str(each) for each in kit.advance(0.1)] == [f"{dave} INVITE sip:{contact}"]
+    assert [str(datagram) for datagram in kit.advance(0.1)] == [f"{dave} INVITE sip:{contact}"]
 
 
 @pytest.mark.parametrize("status", [0, 200, 486])
@@ -228,8 +230,8 @@ def test_rerouted_call_is_picked_up_from_its_new_callee(kit):
     kit.answer(invite, 487), kit.answer(later, 180)
     assert pick_up(kit, "sip:carol@example.com", password="secret")[-1] == f"{CAROL} 404 Not Found"
     picker = {"caller": "sip:carol@example.com", "source": CAROL, "password": "secret"}
-    taken = kit.request("INVITE", "sip:*8voicemail@example.com", **picker)[-1].message
-    assert b";from-tag=callee-5070;" in taken.named(b"Replaces")[0]
+    pickup_invite = kit.request("INVITE", "sip:*8voicemail@example.com", **picker)[-1].message
+    assert b";from-tag=callee-5070;" in pickup_invite.named(b"Replaces")[0]
 
 
 def test_large_dialog_table_is_scanned_in_batches(kit, monkeypatch):
@@ -240,5 +242,5 @@ def test_large_dialog_table_is_scanned_in_batches(kit, monkeypatch):
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")
     assert f"{ALICE} INVITE sip:alice@{ALICE}" not in sent
-    sent += [str(each) for each in kit.advance(5)]
+    sent += [str(datagram) for datagram in kit.advance(5)]
     assert f"{ALICE} INVITE sip:alice@{ALICE}" in sent

@@ -122,7 +122,7 @@ def test_invalid_rule_is_reported_and_skipped(rule, error):
 def test_posix_character_classes(name, members):
     def matched(name: str) -> set[str]:
         rules = dialplan({"match_exp": f"[[:{name}:]]"})
-        return {each for each in string.printable if rules.translate(each, 1)}
+        return {character for character in string.printable if rules.translate(character, 1)}
 
     assert matched(name) == {*members}
     if name in ("digit", "space", "word"):

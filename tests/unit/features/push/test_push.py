@@ -195,7 +195,7 @@ def test_desk_phone_rings_during_push_and_either_may_answer(phones):
     mobile = phones.sent_to_mobile(kit.advance(0.3))
     kit.answer(mobile, 180)
     sent = kit.answer(mobile, 200)
-    assert [str(each).split()[1] for each in sent] == ["200", "CANCEL"]
+    assert [str(datagram).split()[1] for datagram in sent] == ["200", "CANCEL"]
 
 
 @pytest.mark.parametrize(
@@ -259,7 +259,7 @@ def test_push_wait_uses_configured_timeout(phones, patience):
     assert statuses(phones.kit.advance(patience - 1)) == []
     assert set(statuses(phones.kit.advance(2))) == {480}
     assert phones.stored_request_count == 0
-    assert [each["event"] for each in phones.pushes] == ["call", "cancel"]
+    assert [payload["event"] for payload in phones.pushes] == ["call", "cancel"]
 
 
 def test_only_invite_and_message_trigger_push(phones):
@@ -334,7 +334,7 @@ def test_no_push_once_another_phone_has_answered_or_declined(phones, status):
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("INVITE", "sip:bob@example.com")
     phones.sent_to_mobile(sent)
-    kit.answer(next(one for one in sent if "192.0.2.2:5060" in one.line), status)
+    kit.answer(next(datagram for datagram in sent if "192.0.2.2:5060" in datagram.line), status)
     phones.sleep()
     kit.world.unreachable.add(phones.mobile_address)
     kit.advance(40)
@@ -369,14 +369,14 @@ def test_no_push_for_finished_request(phones):
     kit.answer(invite, 430)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     sent = kit.request("MESSAGE", "sip:bob@example.com")
-    kit.answer(next(one for one in sent if one.to != phones.mobile_address), 200)
+    kit.answer(next(datagram for datagram in sent if datagram.to != phones.mobile_address), 200)
     kit.answer(phones.sent_to_mobile(sent), 430)
     assert phones.pushes == []
 
 
 def test_non_push_method_is_not_retried_after_430(phones):
     sent = phones.sent_to_mobile(phones.kit.request("INFO", "sip:bob@example.com"))
-    assert [each.line for each in phones.kit.answer(sent, 430)] == ["430 Answer"]
+    assert [datagram.line for datagram in phones.kit.answer(sent, 430)] == ["430 Answer"]
 
 
 def test_send_failure_on_closed_connection_triggers_push(phones):
@@ -397,14 +397,16 @@ def test_woken_phone_gets_its_share_of_max_breadth(phones, sleeps):
 
 
 @pytest.mark.parametrize(
-    ("status", "heard", "refused", "waiting"),
+    ("status", "expected", "refused", "waiting"),
     [(410, [100, 480, 480], 1, 0), (503, [100, 100], 2, 2)],
 )
-def test_push_token_is_dropped_only_after_410(phones, status, heard, refused, waiting):
+def test_push_token_is_dropped_only_after_410(phones, status, expected, refused, waiting):
     phones.sleep()
     phones.kit.web.answers[PUSH_SERVICE_PSEUDO_URL] = (status, b"")
-    sent = [one for _ in "12" for one in phones.kit.request("INVITE", "sip:bob@example.com")]
-    assert statuses(sent) == heard
+    sent = [
+        datagram for _ in "12" for datagram in phones.kit.request("INVITE", "sip:bob@example.com")
+    ]
+    assert statuses(sent) == expected
     assert (phones.kit.count("sipherd:pushes_refused"), phones.stored_request_count) == (
         refused,
         waiting,
@@ -539,7 +541,7 @@ def test_request_is_not_stored_while_row_is_locked(phones):
 def test_unnamed_apple_token_gets_the_remaining_type(kinds, prid):
     client = PushablePhone(b"bob", f"apns TEAM.app.{kinds} {prid}".encode(), b"")
     parameters = [client.push_parameters(event) for event in ("call", "message")]
-    assert [(each["prid"], each["param"]) for each in parameters] == [
+    assert [(params["prid"], params["param"]) for params in parameters] == [
         ("AAAA", "TEAM.app.voip"),
         ("BBBB", "TEAM.app"),
     ]

@@ -72,7 +72,7 @@ def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
     assert out.message.named(b"Diversion") == [
         b"<sip:bob@example.com>;reason=unconditional;counter=1"
     ]
-    assert [str(each) for each in kit.answer(out, 200)] == [f"{CARRIER} 200 Answer"]
+    assert [str(datagram) for datagram in kit.answer(out, 200)] == [f"{CARRIER} 200 Answer"]
     assert record_of(kit).forwarded_by == b"bob@example.com", (
         "the forwarding user is billed for the whole call"
     )
@@ -211,7 +211,7 @@ def test_redirect_from_unregistered_target_is_not_followed(tmp_path):
     sent = redirect_with_302(
         kit, kit.request("INVITE", "sip:1@example.com")[-1], "<sip:2@example.com>"
     )
-    assert [each.line.partition(" ")[0] for each in sent] == ["ACK", "480"]
+    assert [datagram.line.partition(" ")[0] for datagram in sent] == ["ACK", "480"]
 
 
 @pytest.mark.parametrize("status", [300, 302, 399])

@@ -114,7 +114,10 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
     sent += node.complete_query(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
-    assert [(one.to, one.line[:3]) for one in sent] == [(ALICE, "200"), (ALICE, "487")]
+    assert [(datagram.to, datagram.line[:3]) for datagram in sent] == [
+        (ALICE, "200"),
+        (ALICE, "487"),
+    ]
     assert node.log.events == []
 
 

@@ -152,8 +152,8 @@ def test_parser_reports_any_damage_without_raising(position, length, insertion):
     passports, errors = parse_identity_headers(
         [value[:position] + insertion + value[position + length :]]
     )
-    assert {each.status for each in errors} <= {436, 437, 438}
-    assert all(each.certificate_url == THEIR_URL for each in passports)
+    assert {error.status for error in errors} <= {436, 437, 438}
+    assert all(passport.certificate_url == THEIR_URL for passport in passports)
 
 
 def test_chain_of_div_passports_is_verified(provider):

@@ -152,10 +152,10 @@ def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
 
 def test_each_request_and_phone_has_its_own_key():
     data = request().data
-    others = [data.replace(*one) for one in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
+    others = [data.replace(*edit) for edit in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
     keys = [
-        stored_request_key(parse(each), phone)
-        for each in (data, *others)
+        stored_request_key(parse(variant), phone)
+        for variant in (data, *others)
         for phone in (b"", b"token")
     ]
     assert len({*keys}) == 8

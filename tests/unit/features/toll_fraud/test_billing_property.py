@@ -119,15 +119,15 @@ class RandomSequence:
             payers[number] = agent.user or agent.host  # a user has an account in both domains
         invites = [m for m in site.carrier.requests("INVITE") if m.uri.user.decode() in payers]
         calls = Counter(invite.uri.user.decode() for invite in invites if not invite.to_tag)
-        begun = {(invite.call_id, invite.uri.user) for invite in invites if not invite.to_tag}
-        assert {(invite.call_id, invite.uri.user) for invite in invites} == begun
+        started = {(invite.call_id, invite.uri.user) for invite in invites if not invite.to_tag}
+        assert {(invite.call_id, invite.uri.user) for invite in invites} == started
         assert site.carrier.requests("REFER") == []
         cdrs = [cdr for cdr in site.cdrs() if cdr["destination"] == f"{CARRIER}:5060"]
         for number, times in calls.items():
             billed = [cdr["billed_to"] for cdr in cdrs if cdr["number"] == number]
-            assert [str(each).partition("@")[0] for each in billed] == [payers[number]] * times, (
-                number
-            )
+            assert [str(account).partition("@")[0] for account in billed] == [
+                payers[number]
+            ] * times, number
         assert all(cdr["billed_to"] for cdr in cdrs)
         assert site.kit.count("sipherd:internal_errors") == 0
         return calls.total()

@@ -40,8 +40,8 @@ def site(tmp_path):
 def premium_requests(site):
     """Return the requests for the premium number that the server has sent to any address."""
     site.until(lambda: True)
-    sent = [each for each in site.sent if each.message.is_request]
-    return [each for each in sent if PREMIUM.encode() in each.message.request_uri]
+    sent = [datagram for datagram in site.sent if datagram.message.is_request]
+    return [datagram for datagram in sent if PREMIUM.encode() in datagram.message.request_uri]
 
 
 @pytest.mark.parametrize(

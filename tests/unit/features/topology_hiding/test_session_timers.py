@@ -296,9 +296,9 @@ def test_proxies_on_both_legs_stay_in_route_set_after_refresh(tmp_path, dialogs)
         [b"<sip:192.0.2.%d;lr>" % n for n in pair] for pair in ((1, 6), (2, 7))
     )
     vias = [b"SIP/2.0/UDP 192.0.2.%d;branch=z9hG4bK%d" % (n, n) for n in (6, 8)]
-    lines = [b"Via: " + each for each in vias] + [b"Record-Route: " + each for each in alice_routes]
+    lines = [b"Via: " + via for via in vias] + [b"Record-Route: " + route for route in alice_routes]
     flow.run([f'invite alice bob headers="{b"|".join(lines).decode()}"'])
-    lines = [b"Record-Route: " + each for each in bob_routes[::-1]]
+    lines = [b"Record-Route: " + route for route in bob_routes[::-1]]
     flow.run([f'reply bob 200 headers="{b"|".join(lines).decode()}"', "ack alice"])
     message, answer = bob.last("INVITE"), alice.final_response()
     assert (message.via_count, message.has(RECORD_ROUTE)) == (1, False)

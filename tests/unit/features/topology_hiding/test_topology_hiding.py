@@ -89,7 +89,7 @@ def test_rewritten_call_id_never_exceeds_255_bytes():
     own = b"x" * 150
     rewritten = [external_call_id(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
     assert max(map(len, rewritten)) == 255
-    assert {internal_call_id(SIGNER, each) for each in rewritten} == {own}
+    assert {internal_call_id(SIGNER, call_id) for call_id in rewritten} == {own}
 
 
 def test_rewritten_tag_encodes_party_and_dialog_id():

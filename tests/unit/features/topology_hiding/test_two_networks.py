@@ -40,9 +40,11 @@ def test_each_party_sees_only_proxy_address_of_its_own_network(
         assert line.endswith("10.0.0.5:5060" if line.startswith("alice") else "198.51.100.5:5060")
     for name, network in (("alice", b"10.0.0.5"), ("carrier", b"203.0.113.5")):
         other = b"203.0.113.5" if name == "alice" else b"10.0.0."
-        messages = [each for each in flow.phones[name].received if each.method != "REGISTER"]
-        assert not [each for each in messages if other in each.data]
-        assert [each for each in messages if network in each.data]
+        messages = [
+            message for message in flow.phones[name].received if message.method != "REGISTER"
+        ]
+        assert not [message for message in messages if other in message.data]
+        assert [message for message in messages if network in message.data]
 
 
 @pytest.mark.parametrize(

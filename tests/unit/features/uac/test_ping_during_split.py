@@ -36,7 +36,7 @@ def answered_call(directory: Path, peer_state: int) -> Flow:
 
 @pytest.mark.parametrize("peer_state", [PEERS_IN_SYNC, PEERS_RESYNC_PENDING])
 @pytest.mark.parametrize(
-    ("steps", "reason", "is_silence"),
+    ("steps", "reason", "is_timeout"),
     [
         (["ack alice", "wait 30", "sweep", "wait 33"], "Ping Timeout", True),
         (["ack alice", "wait 30", "sweep", "reply bob 481 OPTIONS"], "Ping Timeout", False),
@@ -44,12 +44,12 @@ def answered_call(directory: Path, peer_state: int) -> Flow:
     ],
 )
 def test_only_a_response_ends_a_call_during_the_wait(
-    tmp_path, peer_state, steps, reason, is_silence
+    tmp_path, peer_state, steps, reason, is_timeout
 ):
     flow = answered_call(tmp_path, peer_state)
     flow.run(steps)
     (record,) = records(flow.world.dialog_table)
-    assert record.end_reason_text == ("" if is_silence and peer_state else reason)
+    assert record.end_reason_text == ("" if is_timeout and peer_state else reason)
 
 
 @pytest.mark.parametrize(

@@ -97,7 +97,7 @@ def test_generated_call_id_maps_to_sending_worker(tmp_path):
         kit.register(f"sip:bob{number}@example.com", "sip:bob@192.0.2.2:5060")
         (sent,) = kit.request("OPTIONS", f"sip:bob{number}@example.com")
         owners.add(sent.message.call_id)
-    assert (len(owners), {each[0] % 4 for each in owners}) == (8, {0})
+    assert (len(owners), {owner[0] % 4 for owner in owners}) == (8, {0})
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_2xx_ranks_highest_and_timeout_lowest(tmp_path, statuses, result):
         kit.register("sip:bob@example.com", f"sip:bob@{host}:5060")
     phones = kit.request("OPTIONS", "sip:bob@example.com")
     outputs = [kit.answer(*each, "Said") for each in zip(phones, statuses, strict=True)]
-    lines = [[one.line for one in sent] for sent in outputs]
+    lines = [[datagram.line for datagram in sent] for sent in outputs]
     assert lines == [[f"200 {status} Said"] if status else [] for status in result]
 
 
@@ -135,7 +135,7 @@ def test_unreachable_contact_does_not_override_real_response(tmp_path):
 def test_sips_request_is_not_sent_over_insecure_transport(tmp_path):
     kit = harness(tmp_path, POLICY.replace("request.uri.raw", "'sips:bob@example.com'"))
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    assert [one.line for one in kit.request("OPTIONS", "sip:example.com")] == ["200 480"]
+    assert [datagram.line for datagram in kit.request("OPTIONS", "sip:example.com")] == ["200 480"]
 
 
 def test_two_identical_calls_send_two_distinct_requests(tmp_path):
@@ -143,8 +143,8 @@ def test_two_identical_calls_send_two_distinct_requests(tmp_path):
     sent = harness(tmp_path, f"async def on_request(request):\n{text}").request(
         "OPTIONS", "sip:x@y"
     )
-    requests = [each.message for each in sent if each.message.is_request]
-    names = [(each.call_id, each.branch, each.from_tag) for each in requests]
+    requests = [datagram.message for datagram in sent if datagram.message.is_request]
+    names = [(request.call_id, request.branch, request.from_tag) for request in requests]
     assert [len(set(kind)) for kind in zip(*names, strict=True)] == [2, 2, 2]
 
 
@@ -155,8 +155,8 @@ def test_two_phones_with_same_contact_both_get_request(tmp_path):
         phone = {"Contact": f'<sip:bob@10.0.0.7>;+sip.instance="<urn:uuid:{number}>";reg-id=1'}
         kit.request("REGISTER", "sip:example.com", to=aor, headers=phone, source=source)
     sent = kit.request("OPTIONS", aor)
-    assert {each.to for each in sent} == {*map(address, sources)}
-    assert len({each.message.branch for each in sent}) == 2
+    assert {datagram.to for datagram in sent} == {*map(address, sources)}
+    assert len({datagram.message.branch for datagram in sent}) == 2
 
 
 def test_request_ids_differ_between_workers_and_nodes(tmp_path):
@@ -326,4 +326,4 @@ def test_two_simultaneous_periodic_tasks_use_distinct_call_ids(tmp_path):
     kit = harness(
         tmp_path, f"{work.format('one')}{work.format('two')}async def on_request(r): pass"
     )
-    assert len({each.message.call_id for each in kit.advance(1)}) == 2
+    assert len({datagram.message.call_id for datagram in kit.advance(1)}) == 2

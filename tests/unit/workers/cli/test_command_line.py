@@ -66,8 +66,8 @@ def test_ctl_parameters_are_parsed(arguments, params):
 
 
 def test_client_commands_do_not_import_server_settings():
-    asking = "import workers.cli, workers.control.client, workers.control.stop"
-    code = f"{asking}, sys; print('workers.settings.sections' in sys.modules)"
+    script = "import workers.cli, workers.control.client, workers.control.stop"
+    code = f"{script}, sys; print('workers.settings.sections' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False\n"
 
 
@@ -94,7 +94,7 @@ class Shell:
         for line in text.splitlines():
             if not line.startswith("  "):
                 yield line
-                yield from (f"  {each}".rstrip() for each in self.answers(line))
+                yield from (f"  {output}".rstrip() for output in self.answers(line))
 
     def answers(self, line: str) -> Iterator[Any]:
         if line.startswith("$ sqlite3"):
@@ -119,7 +119,7 @@ class Shell:
             (self.directory / target).write_text(out)
         else:
             yield from out.splitlines()
-        yield from (f"! {each}" for each in err.splitlines())
+        yield from (f"! {error}" for error in err.splitlines())
         yield from self.commands
         self.commands.clear()
         if status:

@@ -133,17 +133,17 @@ def deliver(
 
 def test_close_lingers_to_flush_last_frames(plain: Nodes, monkeypatch) -> None:
     one, _ = plain.pair()
-    close, moments = zmq.Socket.close, []
+    close, times = zmq.Socket.close, []
 
     def closing(closed: zmq.Socket, linger: int | None = None) -> None:
         if not closed.closed and closed.type == zmq.DEALER:
-            moments.append(linger)
+            times.append(linger)
         close(closed, linger)
 
     monkeypatch.setattr(zmq.Socket, "close", closing)
     plain.opened.remove(one)
     one.close()
-    assert moments == [CLOSE_LINGER_MS] * 2
+    assert times == [CLOSE_LINGER_MS] * 2
 
 
 def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
@@ -201,11 +201,11 @@ def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
     one = plain.open(1)
     plain.connect_all(one, 2)
     dealer = one._dealer_sockets[2, HEARTBEAT_CHANNEL]
-    for each in (dealer, one._router_sockets[DATA_CHANNEL]):
-        keepalive = each.tcp_keepalive_idle, each.tcp_keepalive_intvl, each.tcp_keepalive_cnt
-        assert (each.tcp_keepalive, *keepalive) == (1, 10, 3, 3)
-        assert (each.tcp_maxrt, each.handshake_ivl) == (3_000, 3_000)
-        assert (each.maxmsgsize, each.ipv6) == (bounds.MAX_CLUSTER_FRAME_BYTES, 1)
+    for sock in (dealer, one._router_sockets[DATA_CHANNEL]):
+        keepalive = sock.tcp_keepalive_idle, sock.tcp_keepalive_intvl, sock.tcp_keepalive_cnt
+        assert (sock.tcp_keepalive, *keepalive) == (1, 10, 3, 3)
+        assert (sock.tcp_maxrt, sock.handshake_ivl) == (3_000, 3_000)
+        assert (sock.maxmsgsize, sock.ipv6) == (bounds.MAX_CLUSTER_FRAME_BYTES, 1)
     tries = dealer.connect_timeout, dealer.reconnect_ivl, dealer.reconnect_ivl_max
     assert (*tries, dealer.sndhwm) == (1_000, 100, 200, 4)
     assert (dealer.routing_id, one._router_sockets[DATA_CHANNEL].backlog) == (b"1", 128)

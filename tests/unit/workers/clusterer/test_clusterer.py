@@ -147,7 +147,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
 
 
 def test_queued_events_are_paced_to_socket_capacity(clusterer):
-    events, told = clusterer.history_event_relay, []
+    events, sent_counts = clusterer.history_event_relay, []
     clusterer.set_reachable()
     for number in range(500):
         events.send(b"%c%03d" % (InternalMessage.HISTORY_EVENT, number))
@@ -155,13 +155,13 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     clusterer.set_reachable(3)
     events.send(b"%c500" % InternalMessage.HISTORY_EVENT)
     while sent := clusterer.sent(FrameKind.HISTORY_EVENT):
-        told += [int(body) for _, body in sent]
+        sent_counts += [int(body) for _, body in sent]
         assert len(sent) < QUEUE_SIZE_BY_CHANNEL[DATA_CHANNEL] / 2, (
             "leaves queue capacity for table changes"
         )
-        assert events.has_backlog == (len(told) < 501)
+        assert events.has_backlog == (len(sent_counts) < 501)
         events.tick()
-    assert told == [*range(501)]
+    assert sent_counts == [*range(501)]
 
 
 def test_non_command_messages_are_forwarded_to_peers(clusterer):
@@ -190,8 +190,8 @@ STATISTIC_BY_COUNTER = (  # counters of the bus and of each cluster, as name or 
 def test_each_counter_is_added_to_its_statistic_once(clusterer, child):
     report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
-        (each.outbox.counters, STATISTIC_BY_COUNTER[1])
-        for each in clusterer.topology.clusters.values()
+        (cluster.outbox.counters, STATISTIC_BY_COUNTER[1])
+        for cluster in clusterer.topology.clusters.values()
     ]
     for now, more in enumerate((2, 0, 1)):
         for counts, mapping in ((clusterer.bus.counters, STATISTIC_BY_COUNTER[0]), *of_clusters):
@@ -213,11 +213,16 @@ def test_invalid_peer_frames_are_counted(clusterer, child):
         for _ in range(2):
             cluster.on_frame(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
-    amiss = (
+    error_counters = (
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
         *(ids.CLUSTER_HELLOS_REFUSED, ids.CLUSTER_STALE_FRAMES),
     )
-    assert [child.tables.process_table.counter_total(each) for each in amiss] == [1, 2, 2, 2]
+    assert [child.tables.process_table.counter_total(counter) for counter in error_counters] == [
+        1,
+        2,
+        2,
+        2,
+    ]
 
 
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
@@ -239,14 +244,14 @@ def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, l
         page = orjson.loads(child.tables.cluster_status.read())
         assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
     assert page["clusters"][0]["tags"] == [{"Tag": "vip", "Cluster": 1, "State": "backup"}]
-    assert [each["node_id"] for each in page["clusters"][1]["topology"]["Nodes"]] == [7, 2, 3]
+    assert [node["node_id"] for node in page["clusters"][1]["topology"]["Nodes"]] == [7, 2, 3]
     assert 'cluster status too large reason="a page holds at most' in lines[-1]
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, child):
-    given = {"anycast": is_enabled, "provisioned": ("domain",) * is_enabled}
-    settings = child.config.cluster.model_copy(update=given)
+    options = {"anycast": is_enabled, "provisioned": ("domain",) * is_enabled}
+    settings = child.config.cluster.model_copy(update=options)
     child.config = child.config.model_copy(update={"cluster": settings})
     child.change_reader_eventfds = [child.wakeup_fd] * 4
     child.tables.events = None  # no history is kept
@@ -335,8 +340,8 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
         one.settings = replace(one.settings, tables=(), optional_tables=one.settings.tables)
     attributes = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
     clusterer.topology.nodes = [
-        each._replace(**attributes) if each.node_id == 2 else each
-        for each in clusterer.topology.nodes
+        node._replace(**attributes) if node.node_id == 2 else node
+        for node in clusterer.topology.nodes
     ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
     assert clusterer.run_command("set_status", **off) == ""
@@ -544,17 +549,19 @@ def test_gateway_channels_are_divided_in_one_cluster_only(child):
     child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     child.tables.profiles = ProfileTable.create(None, 16, 16)
     topology = Clusterer(child).topology
-    assert [topology.clusters[each].replication.supports_gateway_quotas for each in (1, 2)] == [
+    assert [
+        topology.clusters[cluster_id].replication.supports_gateway_quotas for cluster_id in (1, 2)
+    ] == [
         True,
         False,
     ]
-    assert [topology.shared_count_kinds(each) for each in (1, 2)] == [
+    assert [topology.shared_count_kinds(cluster_id) for cluster_id in (1, 2)] == [
         [COUNT_KIND_DIALOG_PROFILE, COUNT_KIND_RATE_LIMIT],
         [COUNT_KIND_RATE_LIMIT],
     ]
     ClusterStatusReporter(topology, {}).tick(0, WALL)
     clusters = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
-    assert [each["name"] for each in clusters["Capabilities"][-2:]] == [
+    assert [capability["name"] for capability in clusters["Capabilities"][-2:]] == [
         OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
         OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
     ]
@@ -569,7 +576,7 @@ def test_first_gateway_reports_resized_limit_and_channel_demand(child):
         row = gateways.find_or_allocate_row(b"north", 1)
         gateways.write_u32(row, CALL_LIMIT_OVERRIDE_FIELD, 1 + 20)
         gateways.increment_counter(row, OVER_CALL_LIMIT_COUNTER, refused)
-    assert [(each.max_calls, each.rejected_calls) for each in results] == [
+    assert [(result.max_calls, result.rejected_calls) for result in results] == [
         (30, 0),
         (20, 3),
         (20, 3),
@@ -619,16 +626,16 @@ def test_gateway_channel_assignment_is_retried(is_full):
     if is_full:
         for number in range(2, members.member_slot_count + 1):
             members.join(b"other\0", call_of(number), 7, 0, 1)
-        mend = partial(members.remove_member, b"other\0", call_of(2), 1)
+        free_slot = partial(members.remove_member, b"other\0", call_of(2), 1)
     else:
         stripe_at = (
             layout.HEADER_BYTES
             + (members.hash_profile_key(quota_key) & 255) * layout.CACHE_LINE_BYTES
         )
         members.arena.lock(stripe_at)
-        mend = partial(members.arena.unlock, stripe_at)
+        free_slot = partial(members.arena.unlock, stripe_at)
     for now, action in (
-        (90.0, mend),
+        (90.0, free_slot),
         (95.0, partial(members.remove_member, quota_key, call_of(1), 1)),
         (999.0, int),
     ):
@@ -725,19 +732,19 @@ def test_database_row_makes_running_node_a_seed(clusterer):
 
 def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
     report = ClusterStatusReporter(clusterer.topology, {})
-    told = []
+    recorded = []
     for now, reachable in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
         clusterer.set_reachable(*reachable)
         report.tick(now * PEER_DISCOVERY_GRACE_MS // 3, WALL)
         events = iter(child.tables.events.peek, None)
-        told.append([])
+        recorded.append([])
         for body in events:
             event = HistoryEvent.decode(body)
-            told[-1].append((event.kind, event.user))
+            recorded[-1].append((event.kind, event.user))
             assert event[1] == WALL
             child.tables.events.consume_peeked()
     lost, node_back = EventKind.NODE_LOST, EventKind.NODE_BACK
-    assert told == [
+    assert recorded == [
         *([], [], [], []),
         [(lost, b"node 3")],
         [],
@@ -809,7 +816,7 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
     commands = CommandRegistry(child)
     report.tick(0, now - 9_000)
     clusters = commands.call("cluster_status", {})["Clusters"]
-    assert [each["cluster_id"] for each in clusters] == [1, 2]
+    assert [cluster["cluster_id"] for cluster in clusters] == [1, 2]
     (second,) = commands.call("cluster_status", {"cluster_id": 2})["Clusters"]
     assert second["cluster_id"] == 2
     for each, reported in zip(
@@ -853,12 +860,12 @@ def test_all_policy_tables_are_compared(child, tmp_path):
     remote = encode_record(ScriptTableRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, remote)
     assert child.tables.script_tables["b"].read(b"b\0key") == remote
-    store, horizon = (
+    store, cutoffs = (
         open_replicated_table_store(child, ["location", "tables"]),
         ExpiryCutoffs(7, 0, 0, 0),
     )
     keys = b"c\0key", b"of others\0key"
-    assert [store.merge_peer_record(SCRIPT_TABLES, key, remote, horizon) for key in keys] == [
+    assert [store.merge_peer_record(SCRIPT_TABLES, key, remote, cutoffs) for key in keys] == [
         remote,
         None,
     ]

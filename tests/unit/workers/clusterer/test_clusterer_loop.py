@@ -487,7 +487,7 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, 
     world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
     assert process.serve() == 0
     last_lines = world.log_lines[-6:]
-    before, after = (int(each.split()[-2]) for each in last_lines[:2])
+    before, after = (int(line.split()[-2]) for line in last_lines[:2])
     assert after == before + 1, "a reload is applied at once"
     assert last_lines[3:] == [
         "1565 node 7: DATA 1",
@@ -602,10 +602,10 @@ def test_does_not_sleep_while_mailbox_has_messages(paced):
 
 
 def test_work_due_during_receive_runs_in_same_iteration(paced, world):
-    mended: list[int] = []
-    world.reopen_failed_connections = mended.append
+    repairs: list[int] = []
+    world.reopen_failed_connections = repairs.append
     world.receive = lambda *_: setattr(world, "now", 9_000) or []
-    assert (paced.run_iteration()[0], mended) == ([9_000], [9_000])
+    assert (paced.run_iteration()[0], repairs) == ([9_000], [9_000])
 
 
 def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):

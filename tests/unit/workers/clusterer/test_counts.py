@@ -472,11 +472,11 @@ def test_rate_limit_is_cluster_wide(algorithm):
 def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
     sites = Sites()
     window_ms, limit, step_ms = 10_000, 500, 20
-    moments: list[int] = []
+    times: list[int] = []
     for step in range(40_000 // step_ms):
         for site in sites.nodes:
             # each is offered four times its share
-            moments += [sites.trio.now] * site.passing(ALGORITHM_SLOT_BASED_TAILDROP, limit, 2)
+            times += [sites.trio.now] * site.passing(ALGORITHM_SLOT_BASED_TAILDROP, limit, 2)
         sites.trio.run(step_ms)
         sites.deliver()
         if step % (ITERATION_MS // step_ms) == 0:
@@ -484,8 +484,8 @@ def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
                 site.counts.publish_local_counts(sites.trio.now)
     worst = 0
     for start in range(0, 30_000, 500):
-        first = moments[0] + start
-        worst = max(worst, sum(first <= at < first + window_ms - 200 for at in moments))
+        first = times[0] + start
+        worst = max(worst, sum(first <= at < first + window_ms - 200 for at in times))
     unknown = (
         2 * ((ITERATION_MS + step_ms) // step_ms) * 2
     )  # admitted before the peer's update arrives

@@ -55,12 +55,12 @@ class Table:
             (e for e in self.node_lists[-1] if e.node_id == node), None
         )
         self.results: list[tuple[int, str]] = []
-        orders: Any = SimpleNamespace(
+        commands: Any = SimpleNamespace(
             replay_saved_commands=lambda: self.calls.append("resume"),
             clear_node_removals=lambda: self.calls.append("read anew"),
             publish_command_result=lambda *result: self.results.append(result),
         )
-        self.nodes = NodeListLoader(topology, orders)
+        self.nodes = NodeListLoader(topology, commands)
         self.now = 0
 
     def on_nodes(self, nodes: list[ClusterNode]) -> None:
@@ -118,7 +118,7 @@ def test_node_commands_survive_table_changes(table):
     assert table.calls == ["take", "resume"], (
         "the saved node list applies until the database responds"
     )
-    assert [each.node_id for each in table.node_lists[-1]] == [1, 2]
+    assert [node.node_id for node in table.node_lists[-1]] == [1, 2]
 
 
 def test_result_of_earlier_query_does_not_complete_reload(table):
@@ -134,23 +134,27 @@ def test_result_of_earlier_query_does_not_complete_reload(table):
 
 
 def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
-    asked = []
+    query_batches = []
     for wait_ms in (0, QUERY_TIMEOUT_MS - 1, QUERY_TIMEOUT_MS):  # the first query is lost
         table.nodes.tick(POLL_INTERVAL_MS + wait_ms)
-        asked.append(
-            [decode_storage_query(each).query_id for each in table.queries.pop_messages(9)]
+        query_batches.append(
+            [decode_storage_query(message).query_id for message in table.queries.pop_messages(9)]
         )
-    assert [len(each) for each in asked] == [1, 0, 1]
-    assert asked[0] != asked[2], "a new query ID, because the first result may still arrive"
+    assert [len(query) for query in query_batches] == [1, 0, 1]
+    assert query_batches[0] != query_batches[2], (
+        "a new query ID, because the first result may still arrive"
+    )
     assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,))), (
         "a malformed result is consumed too"
     )
     for rows, more in (([row(1)], True), ([row(2), row(3)], False)):
         assert table.node_lists == []
-        part = encode_result_part(QueryResultPart(asked[-1][0], QueryStatus.ANSWERED, more, rows))
+        part = encode_result_part(
+            QueryResultPart(query_batches[-1][0], QueryStatus.ANSWERED, more, rows)
+        )
         table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
-    assert [[each.node_id for each in nodes] for nodes in table.node_lists] == [[1, 2, 3]]
+    assert [[node.node_id for node in nodes] for nodes in table.node_lists] == [[1, 2, 3]]
     for now, queries in ((2 * POLL_INTERVAL_MS - 1, 0), (2 * POLL_INTERVAL_MS, 1)):
         table.nodes.tick(now)
         assert len(table.queries.pop_messages(9)) == queries
@@ -215,8 +219,8 @@ def test_every_column_of_node_row_is_used():
     assert [each[:2] for each in largest] == [(65_535, 65_535)]
     config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=1_000))
     waits = [
-        node_failure_timeout_ms(config, each)
-        for each in (node, other, node._replace(db_id=NO_DATABASE_ID))
+        node_failure_timeout_ms(config, peer)
+        for peer in (node, other, node._replace(db_id=NO_DATABASE_ID))
     ]
     assert waits == [2_000, 1_000, 1_000]
 

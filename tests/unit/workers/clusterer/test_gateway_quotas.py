@@ -198,7 +198,10 @@ def test_load_balancer_resources_have_separate_quotas(node):
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
         assert node.members.join(GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
     resources = gateways.GatewayCommands(node.child)._format_resources(entry)
-    assert {each["name"]: each["load"] for each in resources} == {"pstn": 2, "transcoding": 1}
+    assert {resource["name"]: resource["load"] for resource in resources} == {
+        "pstn": 2,
+        "transcoding": 1,
+    }
 
 
 def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
@@ -310,17 +313,17 @@ def berlin(child: ChildProcessContext) -> Site:
 
 def test_health_check_result_applies_to_its_site(child, berlin):
     neighbour, munich = Site(child, 2, "berlin"), Site(child, 3, "munich")
-    assert [each.tick() for each in (berlin, neighbour, munich)] == [0, 0, 0]
+    assert [site.tick() for site in (berlin, neighbour, munich)] == [0, 0, 0]
     berlin.find(down=True)
-    assert [each.tick() for each in (berlin, neighbour, munich)] == [1, 1, 0]
+    assert [site.tick() for site in (berlin, neighbour, munich)] == [1, 1, 0]
     assert neighbour.table.down_reason(neighbour.table.find_row(b"north")) == b"no answer"
     assert (
         neighbour.table.read_u64(neighbour.table.find_row(b"north"), STATE_CHANGED_AT_FIELD)
         == WALL // 1_000 + 4
     )
-    assert [each.listed("other_sites") for each in (berlin, munich)] == [{}, {"berlin": "down"}]
+    assert [site.listed("other_sites") for site in (berlin, munich)] == [{}, {"berlin": "down"}]
     neighbour.find(down=False)
-    assert [each.tick() for each in (neighbour, berlin, munich)] == [0, 0, 0]
+    assert [site.tick() for site in (neighbour, berlin, munich)] == [0, 0, 0]
     assert munich.listed("other_sites") == {"berlin": "up"}
     munich.find(down=True)
     assert munich.tick() == 1
@@ -404,7 +407,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
         SharedByteString.create(None, 1 << 16),
     )
     child.tables = replace(child.tables, cluster=page, cluster_status=status)
-    sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
+    sites = [Site(child, *node) for node in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     results = []
     sites[1].tick()
     assert sites[1].timekeeper._this_node_sends_pings, (
@@ -415,12 +418,12 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
         clusters = [{"status": {"peers": subset}} for subset in (peers[:1], peers[1:])]
         status.write(orjson.dumps({"clusters": clusters}))
-        for each in sites:
-            each.seconds += 60
-            each.tick()
-        results.append([each.timekeeper._this_node_sends_pings for each in sites])
+        for site in sites:
+            site.seconds += 60
+            site.tick()
+        results.append([site.timekeeper._this_node_sends_pings for site in sites])
         if len(results) == 2:
-            assert [each.timekeeper._ping_sequence_number > 0 for each in sites][1:] == [
+            assert [site.timekeeper._ping_sequence_number > 0 for site in sites][1:] == [
                 False,
                 True,
             ], "only the pinging node sends pings"
@@ -480,18 +483,18 @@ def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
             health.set_gateway_health(table, row, True, b"no answer", WALL)
         GatewayHealthMonitor(site.child).tick(now, WALL)
         results += [table.read_u32(row, IS_DOWN_FIELD) for row in rows]
-    call_ids, gateways = zip(*(each.split(b"\0") for each in pings), strict=True)
+    call_ids, gateways = zip(*(ping.split(b"\0") for ping in pings), strict=True)
     assert (len({*call_ids}), gateways, results) == (6, names * 3, [1] * 6)
 
 
 def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
-    walls = []
+    wall_times = []
     monkeypatch.setattr(
-        TimerecFlagUpdater, "update_active_flags", lambda _, _source, wall: walls.append(wall)
+        TimerecFlagUpdater, "update_active_flags", lambda _, _source, wall: wall_times.append(wall)
     )
     for now in (2.0, 2.9, 3.0):
         berlin.timekeeper.tick(now, WALL + int(1_000 * now))
-    assert walls == [WALL // 1_000 + 2, WALL // 1_000 + 3]
+    assert wall_times == [WALL // 1_000 + 2, WALL // 1_000 + 3]
 
 
 def test_pings_per_tick_are_limited(berlin, monkeypatch):
@@ -573,7 +576,7 @@ def test_state_change_is_published_again_after_lock_timeout(child, berlin):
     for number in stripes:
         facts.arena.unlock(facts.stripe_lock_offset(number))
     assert child.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
-    assert [each.tick() for each in (neighbour, berlin, neighbour)] == [0, 1, 1]
+    assert [site.tick() for site in (neighbour, berlin, neighbour)] == [0, 1, 1]
 
 
 def test_enable_command_applies_until_configured_state_changes(child):
@@ -614,10 +617,10 @@ def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
     set_enabled_override(GatewayEntry("#a", "", True), False, states, WALL)
     states.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
     assert [
-        each.gateway_or_node_key[-1]
-        for each in find_outdated_enable_overrides(source, states, set(), WALL)
+        record.gateway_or_node_key[-1]
+        for record in find_outdated_enable_overrides(source, states, set(), WALL)
     ] == [b"#a"]
-    assert [is_gateway_enabled(each, states) for each in source.carriers] == [False, False]
+    assert [is_gateway_enabled(carrier, states) for carrier in source.carriers] == [False, False]
 
 
 def test_dispatcher_priorities_only_order_failover(node):

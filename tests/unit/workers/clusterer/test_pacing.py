@@ -27,8 +27,8 @@ from workers.clusterer.process import (
 def poll_times(pacing: ReplicationLoopPacer, requested_at: list[int]) -> list[int]:
     """Return the times at which polls run when they are requested at the times in `requested_at`."""
     times: list[int] = []
-    for moment in requested_at:
-        now = max(moment, pacing.next_tick_at, times[-1] if times else 0)
+    for time_ms in requested_at:
+        now = max(time_ms, pacing.next_tick_at, times[-1] if times else 0)
         pacing.on_tick(now)
         times.append(now)
     return times
@@ -59,7 +59,7 @@ def test_early_polls_do_not_postpone_next_poll_further():
 @pytest.mark.parametrize("source", ["", "database", "bus", "history", "cluster", "log", "records"])
 def test_clusterer_polls_often_for_sources_without_wakeup(source):
     config = SimpleNamespace(cluster=SimpleNamespace(from_database=source == "database"))
-    calm = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(log_events=[]))
+    idle = SimpleNamespace(is_idle=True, outbox=SimpleNamespace(log_events=[]))
     wire = SimpleNamespace(log_events=["node up"] * (source == "log"))
     process: Any = SimpleNamespace(
         replicated_record_count=5 + (source == "records"),
@@ -67,7 +67,7 @@ def test_clusterer_polls_often_for_sources_without_wakeup(source):
         child=SimpleNamespace(config=config),
         bus=SimpleNamespace(has_failed_send=source == "bus"),
         history_event_relay=SimpleNamespace(has_backlog=source == "history"),
-        clusters={1: calm, 2: SimpleNamespace(is_idle=source != "cluster", outbox=wire)},
+        clusters={1: idle, 2: SimpleNamespace(is_idle=source != "cluster", outbox=wire)},
     )
     assert ClustererProcess.is_idle.fget(process) == (not source)
 

@@ -254,11 +254,11 @@ def test_merge_is_retried_after_concurrent_commit(pair):
     class Overtaken(LocationAdapter):
         times = 3
 
-        def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+        def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
             if self.times:
                 self.times -= 1
                 pair.register(1, b"alice", B)
-            return super().commit(key, stamp, payload, body)
+            return super().commit(key, commit_stamp, payload, body)
 
     adapter = Overtaken(node.table)
     store = ReplicatedTableStore(node.ring, [adapter])

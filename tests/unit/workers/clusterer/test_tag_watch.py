@@ -333,11 +333,11 @@ def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
     wall = WALL + trio.now
     assert node.page.clusterer_start_epoch() == cluster.outbox.node_start_epoch
     assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
-    horizon = cluster.replication.compute_expiry_cutoffs(wall)
+    cutoffs = cluster.replication.compute_expiry_cutoffs(wall)
     assert node.page.expiry_cutoffs() == (
         LOCAL_NODE,
-        horizon.replica_expiry_grace_s,
-        horizon.tombstone_cutoff_version,
+        cutoffs.replica_expiry_grace_s,
+        cutoffs.tombstone_cutoff_version,
     )
     assert node.page.fully_replicated_version() == cluster.replication.fully_replicated_version()
     trio.run(20_000, 50)
@@ -364,8 +364,8 @@ def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
     node.clusters[3] = of_counts = ManualCluster(2, tags=()).clusters[LOCAL_NODE]
     of_counts.settings = replace(of_counts.settings, tables=(), optional_tables=())
     node.tick()
-    old, new = (each.clusters[LOCAL_NODE].replication for each in (trio, younger))
-    expected = [each.compute_expiry_cutoffs(WALL + trio.now) for each in (old, new)]
+    old, new = (simulated.clusters[LOCAL_NODE].replication for simulated in (trio, younger))
+    expected = [replication.compute_expiry_cutoffs(WALL + trio.now) for replication in (old, new)]
     assert expected[0].replica_expiry_grace_s < expected[1].replica_expiry_grace_s
     assert expected[0].tombstone_cutoff_version > expected[1].tombstone_cutoff_version
     assert old.fully_replicated_version() > new.fully_replicated_version()

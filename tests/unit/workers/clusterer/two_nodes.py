@@ -153,14 +153,14 @@ class Pair:
         """Expire bindings at node `number` as the timekeeper does; return how many expired."""
         node = self.nodes[number]
         expiry_cutoffs = node.cluster.replication.compute_expiry_cutoffs(self.wall)
-        horizon = BindingExpiryCutoffs(
+        cutoffs = BindingExpiryCutoffs(
             expiry_cutoffs.local_node_id,
             expiry_cutoffs.now_s,
             expiry_cutoffs.replica_expiry_grace_s,
             expiry_cutoffs.tombstone_cutoff_version,
         )
         keys = [key for key, _ in node.table.scan(0, 10_000)[0]]
-        return sum(expire_bindings(node.table, key, horizon) for key in keys)
+        return sum(expire_bindings(node.table, key, cutoffs) for key in keys)
 
     def roots(self) -> set[int]:
         return {

@@ -88,7 +88,7 @@ def test_default_domain_is_first_listen_address(child, host):
 
 
 @pytest.mark.parametrize(
-    ("declared_type", "given", "expected"),
+    ("declared_type", "argument", "expected"),
     [
         (float, "1.5", 1.5),
         (float, 2, 2.0),
@@ -113,21 +113,21 @@ def test_default_domain_is_first_listen_address(child, host):
         (list[str], {"a": 5}, ["a=5"]),
     ],
 )
-def test_parameter_is_converted_to_declared_type(declared_type, given, expected):
+def test_parameter_is_converted_to_declared_type(declared_type, argument, expected):
     def example(value: Any) -> Any:
         return value
 
     example.__annotations__["value"] = declared_type
-    assert invoke_command(example, {"value": given}) == expected
+    assert invoke_command(example, {"value": argument}) == expected
 
 
-@pytest.mark.parametrize("given", ["1,5", "nan", "inf", "", True, [1.5]])
-def test_non_numeric_parameter_is_rejected(given):
+@pytest.mark.parametrize("argument", ["1,5", "nan", "inf", "", True, [1.5]])
+def test_non_numeric_parameter_is_rejected(argument):
     def example(value: float) -> float:
         return value
 
     with pytest.raises(CommandError, match="Invalid params: value must be a number"):
-        invoke_command(example, {"value": given})
+        invoke_command(example, {"value": argument})
 
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child):
@@ -176,9 +176,9 @@ def test_commands_fail_until_process_has_published_status(commands, child):
 
 
 def test_waiting_for_another_process_does_not_spin(child):
-    looks: list[int] = []
-    assert CommandGroup(child)._poll_until(lambda: looks.append(1), 0.004) is None
-    assert len(looks) <= 1
+    polls: list[int] = []
+    assert CommandGroup(child)._poll_until(lambda: polls.append(1), 0.004) is None
+    assert len(polls) <= 1
 
 
 def test_all_statistics_are_numbers(commands):
@@ -275,9 +275,9 @@ def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
     monkeypatch.setattr(
         ChildProcessContext, "heartbeat", lambda _: child.tables.worker_table.set_stopping()
     )
-    looks: list[int] = []
-    assert CommandGroup(child)._poll_until(lambda: looks.append(1), 60.0) is None
-    assert looks == [1]
+    polls: list[int] = []
+    assert CommandGroup(child)._poll_until(lambda: polls.append(1), 60.0) is None
+    assert polls == [1]
 
 
 REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "which"}
@@ -526,7 +526,7 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
         monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
         assert control.run(child) == 0
         assert [each.fileno() for each in listeners.values()] == [-1, -1]
-        assert [each.recv(12) for each in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
+        assert [client.recv(12) for client in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
     os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
 
 

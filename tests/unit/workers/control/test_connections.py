@@ -114,9 +114,9 @@ def test_command_fork_closes_inherited_connections(echo_server, child):
         assert await send_line(echo_server.client(), b"hello\n") == b"hello\n"
         sockets = [
             echo_server.listener,
-            *(each.connection for each in echo_server.connections._tasks_by_stream),
+            *(stream.connection for stream in echo_server.connections._tasks_by_stream),
         ]
-        paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in sockets]
+        paths = [Path(f"/proc/self/fd/{sock.fileno()}") for sock in sockets]
         assert bytes(await forks.run_in_fork(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
         assert all(map(Path.is_socket, paths))
 
@@ -382,7 +382,7 @@ def test_failed_callback_closes_waiting_connections(echo_server, child, lines):
 
 
 @pytest.mark.parametrize(
-    ("response", "said"),
+    ("response", "message"),
     [
         (b"", "the server closed the connection before the response was complete"),
         (b'{"jsonrpc"', "the server closed the connection before the response was complete"),
@@ -391,7 +391,7 @@ def test_failed_callback_closes_waiting_connections(echo_server, child, lines):
     ],
 )
 def test_client_waits_for_control_socket_and_complete_response(
-    tmp_path, log, monkeypatch, response, said
+    tmp_path, log, monkeypatch, response, message
 ):
     async def reply(stream: BufferedSocketStream) -> None:
         request = await stream.read_until(b"\n", LIMIT)
@@ -408,7 +408,7 @@ def test_client_waits_for_control_socket_and_complete_response(
             )
         except SipherdError as error:
             result = str(error).removesuffix(".")
-        assert result == said
+        assert result == message
 
     monkeypatch.setattr("workers.control.client.is_runtime_dir_in_use", starts)
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.05)
@@ -425,7 +425,7 @@ def test_client_waits_for_control_socket_and_complete_response(
 def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkeypatch, reads):
     async def reply(stream: BufferedSocketStream) -> None:
         await stream.send(b"[")
-        while len(looks) < 2:
+        while len(checks) < 2:
             await asyncio.sleep(0.001)
         if reads:  # closing with unread data resets the connection
             await stream.read()
@@ -437,9 +437,9 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
         ):
             assert await asyncio.to_thread(send_command, tmp_path, "ps", []) == [1]
 
-    looks: list[Path] = []
+    checks: list[Path] = []
     monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_INTERVAL_S", 0.001)
-    monkeypatch.setattr("workers.control.health.is_server_frozen", looks.append)
+    monkeypatch.setattr("workers.control.health.is_server_frozen", checks.append)
     echo_server = EchoServer(tmp_path, log, CONTROL_SOCKET)
     echo_server.connections = LimitedConnectionServer("door", MAX_CONNECTIONS, reply, log)
     with echo_server.listener:
@@ -467,8 +467,8 @@ def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
     for _, server_end in pairs[:2]:
         server_end.shutdown(socket.SHUT_RD)
     pairs[2][1].sendall(b"[1]\n")
-    doors = (client_end for client_end, _ in pairs)
-    monkeypatch.setattr("workers.control.client._connect_once", lambda _: next(doors))
+    sockets = (client_end for client_end, _ in pairs)
+    monkeypatch.setattr("workers.control.client._connect_once", lambda _: next(sockets))
     with pytest.raises(SipherdError, match="before the response was complete"):
         send_command(tmp_path, "ps", [], 0.0)
     assert send_command(tmp_path, "ps", []) == [1]

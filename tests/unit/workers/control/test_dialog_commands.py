@@ -142,7 +142,7 @@ def test_b2b_session_is_named_after_older_call_and_ends_with_either(control):
     (listed,) = control.call("b2b_list")["Tuples"]
     assert (listed["id"], listed["key"], listed["scenario"]) == (4, "7.10.4", "desk")
     assert listed["lifetime"] == ANSWERED + 240
-    assert [(each["from_uri"], each["to_uri"]) for each in listed["CLIENTS"]] == [
+    assert [(client["from_uri"], client["to_uri"]) for client in listed["CLIENTS"]] == [
         ("sip:dora@example.com", "sip:4@b.example"),
         ("sip:anna@example.com", "sip:1@b.example"),
     ]
@@ -156,7 +156,9 @@ def test_older_of_two_bridged_calls_is_first_entity(control, dialog_id, flag, le
     bridge(control, b"anna", b"ben")
     (listed,) = control.call("b2b_list")["Tuples"]
     anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
-    sides = [(each["key"], each["peer"], each["type"]) for each in listed["BRIDGE_ENTITIES"]]
+    sides = [
+        (entity["key"], entity["peer"], entity["type"]) for entity in listed["BRIDGE_ENTITIES"]
+    ]
     assert (listed["state"], sides) == (
         SESSION_STATE_BRIDGED,
         [(anna, ben, LEG_TYPE_SERVER), (ben, anna, LEG_TYPE_SERVER)],
@@ -407,4 +409,4 @@ def test_b2bua_call_is_listed_as_b2b_session(control):
     assert control.table.commit(
         call.key, control.table.read_with_commit_stamp(call.key)[1], encode(call), 2**31, 0
     )
-    assert [each["key"] for each in control.call("b2b_list")["Tuples"]] == ["7.10.2"]
+    assert [session["key"] for session in control.call("b2b_list")["Tuples"]] == ["7.10.2"]

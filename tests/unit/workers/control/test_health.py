@@ -220,7 +220,7 @@ def test_health_reflects_cluster_synchronization(child, pages, status, peer, rea
     pages = get_health_sources(child.tables)
     assert status_and_reason(pages)[1].endswith("the other nodes have not been contacted yet")
     others = {"enabled": True, "synced": True, "peers": []}
-    clusters = [{"status": each} for each in (others, cluster)]
+    clusters = [{"status": status} for status in (others, cluster)]
     page.write(json.dumps({"at": WALL, "clusters": clusters}).encode())
     expected = f"serving, but not synchronised: {reason}" if reason else "serving"
     assert status_and_reason(pages) == (2 if reason else 0, expected)
@@ -739,7 +739,7 @@ def test_the_dashboard_names_only_what_is_exported(full_node):
     queries = [
         target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())
     ]
-    queries += [str(each["query"]) for each in dashboard["templating"]["list"]]
+    queries += [str(variable["query"]) for variable in dashboard["templating"]["list"]]
     metric_names = {name for text in queries for name in re.findall(r"\bsipherd_\w+", text)}
     assert len(metric_names) > 40
     assert metric_names <= exported(full_node)
@@ -877,7 +877,7 @@ def test_password_guessing_throttles_only_requests_with_credentials(child):
     ):
         request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
         results.append(raw_http_response(endpoint, request, source))
-    assert [each.split()[1] for each in results] == [b"200", b"429", b"200"]
+    assert [result.split()[1] for result in results] == [b"200", b"429", b"200"]
     assert b"\r\nRetry-After: 1\r\n" in results[1]
     endpoint._end_auth_delay(parse_source_key("192.0.2.1"))
     assert [*endpoint._auth_delays_by_source.values()] == [MAX_AUTH_DELAYS_PER_SOURCE - 1], (

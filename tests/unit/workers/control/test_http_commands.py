@@ -197,7 +197,7 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
     async def run(line: bytes) -> bytes:
         return b"ran " + line
 
-    async def talk() -> bytes:
+    async def exchange() -> bytes:
         endpoint, loop = (
             HttpCommandEndpoint(child, ADDRESS, run, None, None),
             asyncio.get_running_loop(),
@@ -220,7 +220,7 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
             await talking
             return client_end.recv(999)
 
-    response = asyncio.run(talk())
+    response = asyncio.run(exchange())
     assert re.fullmatch(rb"(?s)HTTP/1.1 200 OK\r\nContent-Type: application/json.*ran {}", response)
 
 
@@ -268,7 +268,7 @@ def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch)
             for _ in range(9):
                 await asyncio.sleep(0)
         assert not is_readable(clients[0]), "an innocent client keeps its connection"
-        assert [each.recv(12, socket.MSG_DONTWAIT) for each in clients[1:]] == [
+        assert [client.recv(12, socket.MSG_DONTWAIT) for client in clients[1:]] == [
             *(b"", b""),
             b"HTTP/1.1 429",
         ]
@@ -312,7 +312,7 @@ def test_oversized_header_is_rejected_immediately(child):
 
 
 def test_client_that_disconnects_before_request_gets_no_response(child):
-    async def talk() -> None:
+    async def exchange() -> None:
         server_end, client_end = socket.socketpair()
         client_end.close()
         with server_end, pytest.raises(ConnectionResetError):
@@ -320,7 +320,7 @@ def test_client_that_disconnects_before_request_gets_no_response(child):
                 BufferedSocketStream(server_end)
             )
 
-    asyncio.run(talk())
+    asyncio.run(exchange())
 
 
 def test_client_that_does_not_read_response_times_out(child):

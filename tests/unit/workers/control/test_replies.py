@@ -215,8 +215,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(time, "time_ns", lambda: NOW * 10**9)
     monkeypatch.setattr(time, "monotonic_ns", lambda: 10**15)
     monkeypatch.setattr("secrets.randbits", lambda _: 7)  # fixes the iteration order of tables
-    dice = count(1)
-    monkeypatch.setattr("secrets.token_hex", lambda _: f"dice{next(dice)}")
+    counter = count(1)
+    monkeypatch.setattr("secrets.token_hex", lambda _: f"dice{next(counter)}")
     yield
     monkeypatch.undo()
     time.tzset()
@@ -551,8 +551,8 @@ def fields(reply: Any, name: str) -> Iterator[Any]:
     if isinstance(reply, dict) and name in reply:
         yield reply[name]
     elif isinstance(reply, dict | list):
-        for each in reply.values() if isinstance(reply, dict) else reply:
-            yield from fields(each, name)
+        for item in reply.values() if isinstance(reply, dict) else reply:
+            yield from fields(item, name)
 
 
 def metrics_text(child: ChildProcessContext, group: str) -> str:
@@ -561,7 +561,9 @@ def metrics_text(child: ChildProcessContext, group: str) -> str:
     for family in text_string_to_metric_families(
         NodePrometheusCollector(child).render_text().decode()
     ):
-        samples = [f"{'/'.join(one.labels.values())}={one.value:g}" for one in family.samples]
+        samples = [
+            f"{'/'.join(sample.labels.values())}={sample.value:g}" for sample in family.samples
+        ]
         if family.name.startswith(f"sipherd_{group}") and samples != ["=0"]:
             lines.append(f"{family.name[8:]} {' '.join(samples)}")
     return "; ".join(lines)

@@ -362,9 +362,9 @@ def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
             "501",
         ]
     assert len(CommandRegistry(child).call("history", [ALICE.decode(), 9])["events"]) == 2
-    for town in range(3):
+    for group in range(3):
         timekeeper.record_event(
-            CALL._replace(user=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486)
+            CALL._replace(user=b"4%d777888@x" % group, call_id=b"t%d" % group, code=486)
         )
     assert visible_text(page(child, q="777888")).count("777888@x") == 2
 

@@ -29,11 +29,11 @@ def test_server_is_not_frozen_while_supervisor_is_alive(child, monkeypatch):
         pages.process_table.claim_row(FIRST_WORKER_ROW + index, UNUSED_PID, "udp worker", 1_001)
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     assert not is_frozen(os.getpid(), 60_000)  # a running process
-    assert [is_frozen(UNUSED_PID, each) for each in (0, 9_999, 10_000)] == [False, False, True]
+    assert [is_frozen(UNUSED_PID, now_ms) for now_ms in (0, 9_999, 10_000)] == [False, False, True]
     with subprocess.Popen(["sleep", "60"]) as stopped:
         try:
             stopped.send_signal(signal.SIGSTOP)
             os.waitpid(stopped.pid, os.WUNTRACED)
-            assert [is_frozen(stopped.pid, 700, each) for each in (699, 700)] == [False, True]
+            assert [is_frozen(stopped.pid, 700, now_ms) for now_ms in (699, 700)] == [False, True]
         finally:
             stopped.kill()

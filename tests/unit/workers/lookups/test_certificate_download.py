@@ -246,7 +246,9 @@ def test_slow_downloads_are_limited_and_do_not_delay_cached_certificates(cached,
     monkeypatch.setattr(certificate_cache, "MAX_CONCURRENT_DOWNLOADS", 1)
     monkeypatch.setattr(certificate_cache, "DOWNLOAD_TIMEOUT_S", 0.2)
     cached.get("valid")
-    details = [each.detail.rpartition(": ")[2] for each in cached.get("slow1", "slow2", "valid")]
+    details = [
+        result.detail.rpartition(": ")[2] for result in cached.get("slow1", "slow2", "valid")
+    ]
     assert details == ["too many downloads are in progress", "", "the download timed out"]
 
 

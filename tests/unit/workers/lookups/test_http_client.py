@@ -277,7 +277,7 @@ def test_next_address_is_tried_if_one_is_refused_or_silent(monkeypatch):
         socket.create_server(("127.0.0.1", 0)) as working,
     ):
         refusing.bind(("127.0.0.1", 0))
-        addresses = [(socket.AF_INET, each.getsockname()) for each in (refusing, silent, working)]
+        addresses = [(socket.AF_INET, sock.getsockname()) for sock in (refusing, silent, working)]
         sock, address = asyncio.run(connector.connect_to_first(addresses))
         with sock:
             assert sock.getpeername() == address[1] == working.getsockname()

@@ -57,7 +57,7 @@ class FakeService:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         connection = H2Connection(H2Configuration(client_side=False, header_encoding="utf-8"))
         connection.initiate_connection()
-        heads: dict[int, dict[str, str]] = {}
+        headers_by_stream: dict[int, dict[str, str]] = {}
         bodies: dict[int, bytes] = {}
         while True:
             writer.write(connection.data_to_send())
@@ -68,12 +68,12 @@ class FakeService:
                 return
             for event in connection.receive_data(data):
                 if isinstance(event, RequestReceived):
-                    heads[event.stream_id] = dict(event.headers)
+                    headers_by_stream[event.stream_id] = dict(event.headers)
                     bodies[event.stream_id] = b""
                 elif isinstance(event, DataReceived):
                     bodies[event.stream_id] += event.data
                 elif isinstance(event, StreamEnded):
-                    head = heads[event.stream_id]
+                    head = headers_by_stream[event.stream_id]
                     self.requests.append((head, bodies[event.stream_id]))
                     if len(self.requests) == self.closes_at:
                         linger = socket.SOL_SOCKET, socket.SO_LINGER, pack("ii", self.resets, 0)
@@ -259,7 +259,9 @@ def test_auth_token_lifetime_meets_apple_limits():
 def test_apple_team_may_be_configured(tmp_path, keys):
     (key := tmp_path / "AuthKey_ABC123DEFG.p8").write_text(pem(keys[0]))
     services = PushServiceClient(PushSettings(apple_key=key, apple_team="TEAM654321"))
-    supported = [services.supports_provider(each) for each in ("apns", "apns.dev", "fcm", "other")]
+    supported = [
+        services.supports_provider(provider) for provider in ("apns", "apns.dev", "fcm", "other")
+    ]
     assert supported == [True, True, False, False]
     token = asyncio.run(services.apns_auth_token.get()).removeprefix("bearer ")
     assert jwt.decode(token, keys[0].public_key(), ["ES256"])["iss"] == "TEAM654321"
@@ -295,7 +297,7 @@ def test_failed_token_request_is_not_repeated_for_each_push(play):
         fake.responses["/t"] = (400, b'{"error":"invalid_grant"}')
         sent = [services.send(GOOGLE) for _ in range(20)]
         failed = await asyncio.gather(*sent, return_exceptions=True)
-        assert {type(each) for each in failed} == {ConnectionError}
+        assert {type(error) for error in failed} == {ConnectionError}
         assert len(fake.requests) == 1
 
     play(ask)
@@ -363,8 +365,8 @@ def test_malformed_device_token_does_not_affect_other_pushes(play):
         services.apple_team_id = "TEAM123456"
         malformed = {**APPLE, "param": "TEAM123456.org.example\r\nx: y.voip"}
         sent = [
-            services.send(each)
-            for each in (APPLE, malformed, {**APPLE, "prid": "a/../b\n?"}, APPLE)
+            services.send(push)
+            for push in (APPLE, malformed, {**APPLE, "prid": "a/../b\n?"}, APPLE)
         ]
         assert await asyncio.gather(*sent) == [200, 410, 200, 200]
         assert "/3/device/a%2F..%2Fb%0A%3F" in {head[":path"] for head, _ in fake.requests}
@@ -393,7 +395,10 @@ def test_fcm_push_for_call(play, keys):
         data = json.loads(fake.requests[-1][1])["message"]["data"]  # FCM accepts only string values
         assert data == {"event": "cancel", "call-id": "c1", "from-uri": "", "display-name": ""}
         services.apns_signing_key = ""
-        assert [services.supports_provider(each) for each in ("fcm", "apns")] == [True, False]
+        assert [services.supports_provider(provider) for provider in ("fcm", "apns")] == [
+            True,
+            False,
+        ]
 
     play(ask)
 

@@ -101,12 +101,12 @@ def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send,
         status if any(e["type"] == "poison" for e in events) else 200
     )
     send(MAX_ATTEMPTS)
-    assert sorted(set(receiver.accepted)) == [each for each in range(1, 61) if each != 41]
+    assert sorted(set(receiver.accepted)) == [number for number in range(1, 61) if number != 41]
     assert outbox.pending_event_count == 0
     # the batch size grows again
     assert [count for _, _, count in receiver.requests[-4:]] == [2, 4, 8, 4]
     assert (counter_value(child, WEBHOOK_EVENTS), counter_value(child, WEBHOOK_DROPPED)) == (59, 1)
-    assert any(f"webhook rejected event id={41:032x} code={status}" in each for each in lines)
+    assert any(f"webhook rejected event id={41:032x} code={status}" in line for line in lines)
 
 
 def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiver, send):
@@ -242,13 +242,13 @@ def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
 
 def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, lines):
     add(outbox, range(9_000), b'{"type":"%b"}' % (b"x" * 200))
-    waiting = [each.sequence_number for each in outbox.pending_events(9_000)]
+    waiting = [event.sequence_number for event in outbox.pending_events(9_000)]
     assert 1_000 < len(waiting) < 8_000
     receiver.status_for = lambda _: 200 if len(receiver.requests) > 1 else 503
     send(3)
     assert receiver.accepted == waiting[:32]
     assert counter_value(child, WEBHOOK_DROPPED) == 9_000 - len(waiting)
-    assert any(f"webhook events lost events={9_000 - len(waiting)}" in each for each in lines)
+    assert any(f"webhook events lost events={9_000 - len(waiting)}" in line for line in lines)
 
 
 def test_batch_size_is_limited_in_bytes(child):
@@ -257,10 +257,10 @@ def test_batch_size_is_limited_in_bytes(child):
     outbox = EventOutbox.open_exclusive(path)
     add(outbox, range(30), b'{"type":"%b"}' % (b"x" * 50_000))
     batch = WebhookSender(child).next_batch(outbox)
-    assert [each.sequence_number for each in batch] == list(range(1, (1 << 20) // 50_011 + 1))
+    assert [event.sequence_number for event in batch] == list(range(1, (1 << 20) // 50_011 + 1))
     outbox.last_delivered_sequence = 30
     add(outbox, range(30, 32), b'{"type":"%b"}' % (b"x" * (1 << 20)))
-    assert [each.sequence_number for each in WebhookSender(child).next_batch(outbox)] == [31], (
+    assert [event.sequence_number for event in WebhookSender(child).next_batch(outbox)] == [31], (
         "but never empty"
     )
 

@@ -58,23 +58,25 @@ class Harness:
         self.blf_states = NotifierProcess(self.child, subscriptions, tables.dialogs)
         self.subscriptions = subscriptions
 
-    def watch(self, event: bytes = b"dialog", whom: bytes = BOB, who: bytes = b"104") -> None:
+    def watch(
+        self, event: bytes = b"dialog", user: bytes = BOB, watcher_name: bytes = b"104"
+    ) -> None:
         watcher = Binding(b"sip:104@192.0.2.4", b"watching", 1)
         watcher.instance, watcher.origin = subscription_id(b"watching", b"t"), 7
         watcher.modified = self.wall_ms // 1_000
         watcher.expires = watcher.modified + 600
         fields = {
-            WATCHER_URI_FIELD: b"sip:%b@x" % who,
+            WATCHER_URI_FIELD: b"sip:%b@x" % watcher_name,
             EVENT_FIELD: event,
-            WATCHED_URI_FIELD: b"sip:" + whom,
+            WATCHED_URI_FIELD: b"sip:" + user,
             LOCAL_TAG_FIELD: b"u",
         }
-        watcher.extensions = {**fields, WATCHER_AOR_FIELD: who + b"@x"}
-        assert self.subscriptions.save_subscription(whom, watcher, self.wall_ms)
+        watcher.extensions = {**fields, WATCHER_AOR_FIELD: watcher_name + b"@x"}
+        assert self.subscriptions.save_subscription(user, watcher, self.wall_ms)
 
-    def ring(self, whom: bytes = BOB, number: int = 1) -> None:
+    def ring(self, user: bytes = BOB, number: int = 1) -> None:
         self.tracker.store.set_time(self.wall_ms)
-        self.call = self.tracker.create(parse(invite(number).data.replace(BOB, whom)), b"s:1")
+        self.call = self.tracker.create(parse(invite(number).data.replace(BOB, user)), b"s:1")
         self.call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
 
     def run_notifier(self, seconds: float = 2.0) -> dict[int, list[bytes]]:
@@ -119,15 +121,15 @@ def test_notifier_is_idle_until_there_is_a_subscription(harness):
         "it polls, because more changes may follow"
     )
     harness.run_notifier(0.1), harness.watch()
-    (dark,) = harness.notified_bodies()
+    (idle,) = harness.notified_bodies()
     assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS
     assert not harness.child.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER), (
         "it needs no wakeup while polling"
     )
-    assert b"confirmed" not in dark
+    assert b"confirmed" not in idle
     harness.ring()
-    (lit,) = harness.notified_bodies()
-    assert b"confirmed" in lit
+    (active,) = harness.notified_bodies()
+    assert b"confirmed" in active
     assert harness.notified_bodies() == []
 
 
@@ -145,7 +147,7 @@ def test_all_changes_of_one_iteration_are_notified(harness, event, word):
     harness.watch(), harness.notified_bodies()
     for user in users:
         harness.watch(event, user)
-    assert [word in each for each in harness.notified_bodies()] == [False, False]
+    assert [word in body for body in harness.notified_bodies()] == [False, False]
     phone = Binding(b"sip:phone@192.0.2.2", b"c", 1)
     phone.expires = harness.wall_ms // 1_000 + 600
     for number, user in enumerate(users):
@@ -153,14 +155,14 @@ def test_all_changes_of_one_iteration_are_notified(harness, event, word):
             harness.ring(user, number)
         else:
             assert commit_bindings(harness.child.tables.location, user, 0, [phone])
-    assert [word in each for each in harness.notified_bodies()] == [True, True]
+    assert [word in body for body in harness.notified_bodies()] == [True, True]
 
 
 def test_notifications_are_resent_after_process_crash(harness):
     harness.watch(), harness.ring(), harness.notified_bodies()
     harness.child.tables.process_table.release_row(3)
-    (lit,) = harness.notified_bodies()
-    assert b"confirmed" in lit
+    (active,) = harness.notified_bodies()
+    assert b"confirmed" in active
     assert InternalMessage.NOTIFY not in harness.run_notifier(70)
     harness.child.tables.process_table.release_row(0)
     assert InternalMessage.NOTIFY not in harness.run_notifier(61), (
@@ -170,7 +172,7 @@ def test_notifications_are_resent_after_process_crash(harness):
 
 def test_new_worker_learns_which_watchers_exceed_blf_limit(harness, monkeypatch):
     monkeypatch.setattr("proxy.limits.bounds.MAX_WATCHED_USERS", 1)
-    harness.watch(), harness.watch(whom=b"carol@example.com", who=b"105")
+    harness.watch(), harness.watch(user=b"carol@example.com", watcher_name=b"105")
     names = harness.run_notifier()[InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT][-1]
     assert (b"104" in names, b"105" in names) == (True, True)
     assert InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT not in harness.run_notifier()
@@ -271,8 +273,8 @@ def test_address_in_domain_table_maps_to_first_domain(child):
     harness.ring(b"bob@198.51.100.7")
     assert harness.notified_bodies() == []
     lists.publish_rows(DOMAIN_TABLE_LIST_ID, [[b"198.51.100.7", None, b"0"]])
-    (lit,) = harness.notified_bodies()
-    assert b"confirmed" in lit
+    (active,) = harness.notified_bodies()
+    assert b"confirmed" in active
 
 
 @pytest.mark.parametrize("dead", [False, True])

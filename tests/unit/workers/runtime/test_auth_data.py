@@ -218,7 +218,7 @@ class ListLoadingWorker:
         for _ in range(seconds):
             self.world.wait(1)
             self.lists.tick()
-        return sorted(each for each in self.query_kinds if each != QueryKind.HASHES)
+        return sorted(kind for kind in self.query_kinds if kind != QueryKind.HASHES)
 
     @property
     def serves(self) -> bool:

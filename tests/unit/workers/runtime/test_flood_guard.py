@@ -76,7 +76,7 @@ def flood(log: Log) -> GuardSetup:
 
 
 @pytest.mark.parametrize(
-    ("host", "mate", "other_source"),
+    ("host", "same_source", "other_source"),
     [
         ("192.0.2.1", "192.0.2.1", "192.0.2.2"),
         ("2001:db8::1", "2001:db8::ffff", "2001:db8:0:1::1"),
@@ -84,9 +84,9 @@ def flood(log: Log) -> GuardSetup:
         ("::1", "::2", "0:0:0:2::1"),
     ],
 )
-def test_source_is_ipv4_address_or_ipv6_network(flood, host, mate, other_source):
+def test_source_is_ipv4_address_or_ipv6_network(flood, host, same_source, other_source):
     assert flood.count_passed(host, 10) == 6  # the sixth exceeds the limit, the seventh is dropped
-    assert flood.count_passed(mate, 3) == 0
+    assert flood.count_passed(same_source, 3) == 0
     assert flood.count_passed(other_source, 3) == 3
     assert [source for source, _ in flood.sources.list_bans(1_000_500)] == [parse_source_key(host)]
     assert flood.counters.get(ids.FLOOD_STOPPED) == 7

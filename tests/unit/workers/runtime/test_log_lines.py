@@ -160,7 +160,7 @@ def test_each_undelivered_line_is_counted():
     sink._socket.close()
     assert sink.dropped_lines == 20_000
     full = LogSink(Path("/dev/full"), bytes(MAX_UNWRITTEN_LOG_BYTES - 4))
-    assert [full.write(each) for each in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
+    assert [full.write(data) for data in (b"a\nb\nc\n", b"a\nb\n")] == [False, True]
     assert (full.dropped_lines, len(full.backlog)) == (3, MAX_UNWRITTEN_LOG_BYTES)
 
 

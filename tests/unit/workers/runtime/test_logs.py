@@ -170,14 +170,14 @@ def test_rate_limiter_tracks_limited_number_of_events():
 
 def test_full_pipe_only_drops_lines():
     pipe = LogPipe()
-    talker = Log(LoggerSettings("a", 1, False), SharedLogLevels(), pipe.write)
+    logger = Log(LoggerSettings("a", 1, False), SharedLogLevels(), pipe.write)
     for number in range(2_000):
-        talker.info(f"event {number}", text="x" * 2_000)
-    assert talker.dropped_lines > 0
+        logger.info(f"event {number}", text="x" * 2_000)
+    assert logger.dropped_lines > 0
     received = b""
     while piece := pipe.read():
         received += piece
-    assert received.count(b"\n") == 2_000 - talker.dropped_lines
+    assert received.count(b"\n") == 2_000 - logger.dropped_lines
 
 
 @pytest.mark.parametrize("kind", ["pipe", "socket"])  # the latter is systemd's journal

@@ -48,7 +48,7 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
             media.relay_client.select_relays(key, number).next_gateway(worker.wall_ms)
             for key in keys
         ]
-        return {each.name for each in selected if each}
+        return {relay.name for relay in selected if relay}
 
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     assert chosen(3) == {"192.0.2.7:2223"}
@@ -105,7 +105,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
         follower.set_relays_and_hold_music(sets, "")
         worker.features[MediaAnchor].relay_client.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
-    assert all(each.endswith(b" d7:command4:pinge") for each in sent)
+    assert all(datagram.endswith(b" d7:command4:pinge") for datagram in sent)
     assert len(set(sent)) == len(sent) > 1, (
         "unique cookies, because rtpengine resends its response to a known one"
     )
@@ -129,7 +129,7 @@ def test_relays_from_table_are_added_to_configured_ones():
     media = MediaSettings(rtpengine=("192.0.2.7",), table="rtpengine")
     read = {"engines": ["192.0.2.8:2223=2", "192.0.2.7:2223=9", "1 == 192.0.2.7:2223"]}
     sets = build_media_relay_sets(media, read)
-    assert {number: [(each.uri, each.weight) for each in sets[number]] for number in sets} == {
+    assert {number: [(relay.uri, relay.weight) for relay in sets[number]] for number in sets} == {
         0: [("192.0.2.7:2223", 1), ("192.0.2.8:2223", 2)],
         1: [("192.0.2.7:2223", 1)],
     }
@@ -137,7 +137,7 @@ def test_relays_from_table_are_added_to_configured_ones():
         *build_media_relay_sets(media, {"engines": ["2 == 192.0.2.8:1", "1 == 192.0.2.8:1"]})
     ] == [0, 1, 2]
     without = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7",)), read)
-    assert [each.uri for each in without[0]] == ["192.0.2.7:2223"], "the table is no longer used"
+    assert [relay.uri for relay in without[0]] == ["192.0.2.7:2223"], "the table is no longer used"
 
 
 def test_relays_that_overflow_table_do_not_affect_others():
@@ -148,10 +148,10 @@ def test_relays_that_overflow_table_do_not_affect_others():
 
 
 def test_relay_response_is_received_on_sending_socket():
-    heard, failed, watched = [], [], []
+    delivered, failed, watched = [], [], []
 
     def received(datagram: bytes) -> None:
-        heard.append(datagram)
+        delivered.append(datagram)
         if datagram == b"bad":
             raise ValueError(datagram)
 
@@ -174,7 +174,7 @@ def test_relay_response_is_received_on_sending_socket():
             sockets.send(f"127.0.0.1:{relay.getsockname()[1]}", b"three")
         sockets.receive(fd, client, core)
     sockets.send("[no address", b"four")
-    assert (heard, len(failed)) == ([b"bad", b"good" * 10_000], 1), (
+    assert (delivered, len(failed)) == ([b"bad", b"good" * 10_000], 1), (
         "one bad response does not affect the others"
     )
     sockets.socket_by_fd[fd].close()

@@ -157,7 +157,10 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     path, key = certificate(tmp_path, "sip.example.com")
     child.config = with_setting(child.config, "streams", "origins", ("https://phone.test",))
     child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
-    endpoint, tables = Endpoint("127.0.0.1", 0), [FlowTable.create(each, 7) for each in (0, 1)]
+    endpoint, tables = (
+        Endpoint("127.0.0.1", 0),
+        [FlowTable.create(process, 7) for process in (0, 1)],
+    )
     child.index, child.supervisor_liveness_fd, child.stop_fd = index, os.eventfd(0), os.eventfd(1)
     with ExitStack() as stack:
         listeners = {}

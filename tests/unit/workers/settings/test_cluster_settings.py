@@ -175,11 +175,11 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
         hearing,
         dividing,
     )
-    lives = [
+    lifetimes = [
         build_cluster_protocol_settings(config, cluster, ()).timers.max_record_lifetime_s
         for cluster in config.cluster.clusters
     ]
-    assert lives == [43_200 if "dialogs" in first else 7_200, 7_200]
+    assert lifetimes == [43_200 if "dialogs" in first else 7_200, 7_200]
 
 
 def test_first_version_nodes_receive_only_tables_they_know():
@@ -208,7 +208,7 @@ def test_inconsistent_keys_are_reported(tmp_path):
     keys = f'key_file = "key"\npeer_keys = {{ 3 = "{KEY}", 4 = "{KEY}" }}\n'
     text = PAIR.replace("insecure = true\n", keys)
     text += "[[cluster.further]]\nid = 2\ncontents = []\npeers.5 = 'tcp://127.0.0.5'"
-    assert [each.partition(" (")[0] for each in config_errors(tmp_path, text)] == [
+    assert [error.partition(" (")[0] for error in config_errors(tmp_path, text)] == [
         f'6: [cluster] key_file "{tmp_path / "key"}" cannot be read: No such file or directory',
         "7: [cluster] peer_keys gives two nodes the same key",
         "7: [cluster] peer_keys has a key for node 3, 4, which is not a peer",

@@ -77,7 +77,9 @@ hep = "tcp:192.0.2.70"
 """,
     )
     endpoints = [*config.listen.ws, *config.resolver.nameservers, config.control.http]
-    assert [str(each) for each in (*endpoints, config.metrics.listen, config.trace.hep)] == [
+    assert [
+        str(endpoint) for endpoint in (*endpoints, config.metrics.listen, config.trace.hep)
+    ] == [
         "127.0.0.1:80",
         "192.0.2.1:53",
         "[2001:db8::1]:53",
@@ -494,7 +496,7 @@ def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
         ({"httpx2", "jwt"}, "1: [push] needs the package aiohttp"),
     ):
         monkeypatch.setattr(extras, "find_spec", dict.fromkeys(installed, True).get)
-        assert [each.startswith(expected) for each in config_errors(tmp_path, text)] == [True]
+        assert [error.startswith(expected) for error in config_errors(tmp_path, text)] == [True]
 
 
 def test_listener_with_advertised_address():

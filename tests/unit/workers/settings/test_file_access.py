@@ -76,7 +76,7 @@ def test_every_configured_file_is_checked_for_readability(directory):
     settings = {"node": {"runtime_dir": directory}, "routing": {"script": script}, "tls": tls}
     settings["cluster"] = {"key_file": node}
     config = Config.model_validate({"path": file, "push": push, **settings})
-    assert [each.partition(" ")[0] for each in unreadable_file_warnings(config)] == [
+    assert [warning.partition(" ")[0] for warning in unreadable_file_warnings(config)] == [
         *map(str, files)
     ]
     os.chown(directory, 0, 0)

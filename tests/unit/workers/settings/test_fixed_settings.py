@@ -374,19 +374,19 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
             *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
             *(tables.query_cache, tables.stored_requests, *tables.script_tables.values()),
         ]
-        results = [each.crash_recovery_result for each in persistent]
+        results = [table.crash_recovery_result for table in persistent]
         tables.close(clean=True)
     assert len(results) == 7
-    assert all(each is not None and each.was_clean and each.same_boot for each in results)
+    assert all(result is not None and result.was_clean and result.same_boot for result in results)
 
 
 def test_each_list_has_a_page_to_itself(child):
     lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
-    locations = [child.tables.access_tables.locate_shared_table_copy(each) for each in lists]
+    locations = [child.tables.access_tables.locate_shared_table_copy(list_id) for list_id in lists]
     for number, (page, index) in zip(lists, locations, strict=True):
         page.publish_rows(index, [[b"%d" % number]])
     assert [page.read_rows(index)[1] for page, index in locations] == [
-        [[b"%d" % each]] for each in lists
+        [[b"%d" % list_id]] for list_id in lists
     ]
 
 

@@ -29,7 +29,7 @@ def write_policy(directory: Path, text: str) -> Path:
 def lint_findings(file: Path, config: Config | None = None, warnings: bool = False) -> list[str]:
     code = compile_script(file)
     findings = lint_script(code, run_script(code, file), file, config, warnings)
-    return [each.removeprefix(f"{file}:") for each in findings]
+    return [finding.removeprefix(f"{file}:") for finding in findings]
 
 
 @pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
@@ -315,7 +315,7 @@ def test_request_argument_position_accounts_for_method_binding(method, call, tmp
         f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
         f"guard = Guard()\nasync def on_request(request):\n    {call}1, request)\n",
     )
-    assert [each.partition(": ")[2] for each in lint_findings(file)] == [
+    assert [finding.partition(": ")[2] for finding in lint_findings(file)] == [
         "a request has no attribute `qq`."
     ]
 
@@ -328,7 +328,7 @@ def test_request_and_reply_are_tracked_at_any_argument_position(tmp_path):
         "def one(a, b, c):\n    b.qq, c.qq\ndef two(a, b):\n    a.qq, b.qq\n",
     )
     assert lint_findings(file) == [
-        f"{n}: a {each} has no attribute `qq`." for n in (5, 7) for each in ("reply", "request")
+        f"{n}: a {kind} has no attribute `qq`." for n in (5, 7) for kind in ("reply", "request")
     ]
 
 
@@ -607,7 +607,7 @@ def test_periodic_tasks_are_linted(tmp_path):
     ]
     standalone, _, _ = settings.read_text().partition("[cluster]")
     settings.write_text(standalone)
-    assert not any("vips" in each for each in lint_findings(file, load_config(settings)))
+    assert not any("vips" in finding for finding in lint_findings(file, load_config(settings)))
 
 
 def test_dynamically_defined_names_are_not_errors(tmp_path):

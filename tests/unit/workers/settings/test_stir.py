@@ -149,10 +149,10 @@ def test_file_without_a_certificate_gets_436(tmp_path, body):
 )
 def test_revoked_certificate_gets_437(tmp_path, crl, statuses):
     store = trust_store(tmp_path, crl)
-    found = [
+    results = [
         store.validate(party.chain_pem, time.time()).status for party in (OUR_SIGNER, THEIR_SIGNER)
     ]
-    assert found == statuses
+    assert results == statuses
 
 
 def test_same_serial_number_of_another_issuer_is_not_revoked(tmp_path):

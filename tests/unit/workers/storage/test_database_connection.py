@@ -58,8 +58,8 @@ class RecordingLog:
 def test_reconnect_uses_jittered_exponential_backoff():
     draws = iter((0.0, 1.0))
     one, other = CircuitBreaker(lambda: next(draws)), CircuitBreaker(lambda: next(draws))
-    for each in (one, other):
-        each.record_failure(100.0)
+    for database in (one, other):
+        database.record_failure(100.0)
     assert (one.retry_at, other.retry_at) == (100.125, 100.25)
     patient = CircuitBreaker(lambda: 1.0)
     waited = []
@@ -168,14 +168,14 @@ def test_each_outage_is_logged_and_ends_when_failed_operation_works():
 
 
 def test_one_probe_thread_at_a_time_and_new_one_after_each_failure():
-    database, knocks = Database("sqlite://", RecordingLog()), SimpleQueue[str]()  # type: ignore[arg-type]
-    database.probe = knocks.get  # type: ignore[method-assign]
+    database, probes = Database("sqlite://", RecordingLog()), SimpleQueue[str]()  # type: ignore[arg-type]
+    database.probe = probes.get  # type: ignore[method-assign]
     for _ in range(2):
         database.mark_unusable("gone"), database.breaker.reset_backoff()
         before = set(threading.enumerate())
         assert [database.is_available(), database.is_available()] == [False, False]
         (thread,) = set(threading.enumerate()) - before
-        knocks.put(""), thread.join()
+        probes.put(""), thread.join()
         assert database.is_available()
     database.breaker.is_enabled = False
     assert not database.is_available()
@@ -316,12 +316,12 @@ def test_repeated_deadlocks_use_jittered_exponential_backoff(monkeypatch):
 
 @pytest.mark.parametrize(("unused_s", "connections"), [(29, 1), (31, 2)])
 def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
-    database, made = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
-    event.listen(database.engine, "connect", lambda *_: made.append(1))
+    database, opened = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
+    event.listen(database.engine, "connect", lambda *_: opened.append(1))
     for now in (1_000, 1_020, 1_020 + unused_s):
         monkeypatch.setattr(time, "monotonic", lambda now=now: now)
         database.fetch_rows(text("SELECT 1"))
-    assert len(made) == connections
+    assert len(opened) == connections
     database.close()
 
 

@@ -71,8 +71,8 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
 
 
 def store(mirror: DialogSqlMirror, record: DialogRecord, payload: bytes = b"") -> None:
-    stamp = mirror.table.read_with_commit_stamp(record.key)[1]
-    assert mirror.table.commit(record.key, stamp, payload or encode(record), 0, 0)
+    commit_stamp = mirror.table.read_with_commit_stamp(record.key)[1]
+    assert mirror.table.commit(record.key, commit_stamp, payload or encode(record), 0, 0)
 
 
 def insert(mirror: DialogSqlMirror, record: DialogRecord, **changed: Any) -> None:
@@ -83,7 +83,7 @@ def insert(mirror: DialogSqlMirror, record: DialogRecord, **changed: Any) -> Non
 def versions(mirror: DialogSqlMirror) -> list[int]:
     """Flush pending writes and return the dialog versions in the database."""
     mirror.flush()
-    return [read_row_version({"vars": each}) for each in execute(mirror, "SELECT vars FROM dialog")]
+    return [read_row_version({"vars": row}) for row in execute(mirror, "SELECT vars FROM dialog")]
 
 
 def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
@@ -163,10 +163,10 @@ def test_locked_dialog_is_logged_and_its_row_kept(mirror, lines):
 def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
     trigger = "WHEN NEW.callee_contact LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {trigger}")
-    spoken = call()
-    spoken.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_at_ms=1)]
-    store(mirror, spoken), mirror.reconcile_with_database()
-    assert versions(mirror) == [spoken.version]
+    non_ascii = call()
+    non_ascii.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_at_ms=1)]
+    store(mirror, non_ascii), mirror.reconcile_with_database()
+    assert versions(mirror) == [non_ascii.version]
 
 
 def test_unusable_table_is_logged_once_per_outage(mirror, lines):

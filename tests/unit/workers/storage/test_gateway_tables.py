@@ -248,15 +248,15 @@ def test_tables_read_before_and_after_reload(child, before, after, read):
         if tables._thread:
             wait_for(tables)
 
-    child.config, coming, seen = with_tables(before).config, with_tables(after), []
+    child.config, new_sets, seen = with_tables(before).config, with_tables(after), []
     tables = GatewayTableLoader(child, [])
     tables._load = lambda each: seen.append(
         "".join(each.gateway_sets) + "m" * each.uses_relay_table
     )
     finish_load()
-    while (commit := tables.prepare_reload(coming)) is None:
+    while (commit := tables.prepare_reload(new_sets)) is None:
         finish_load()
-    child.config = coming.config
+    child.config = new_sets.config
     commit(), seen.append("|"), finish_load()
     assert " ".join(seen) == read
 
@@ -313,7 +313,7 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     )
     url = f"sqlite:///{tmp_path}/rows.db"
     *addresses, plan, second, socket, carrier = describe_invalid_rows(url, child.config)
-    ignored = [each.partition(" is ignored: ")[0] for each in (*addresses, second)]
+    ignored = [line.partition(" is ignored: ")[0] for line in (*addresses, second)]
     assert ignored == ["address 2", "address 3", "address 4", "dialplan 2"]
     assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is not in [listen] udp"
     assert plan.startswith("dialplan 1 is ignored: '(' is not a valid Python regular expression")
@@ -439,23 +439,27 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     load_synchronously(tables, monkeypatch)
     assert commands.call("ds_reload", {}) == "OK"
     (first, _) = commands.call("ds_list", ["full"])["PARTITIONS"][0]["SETS"]
-    listed = [(each["URI"], each["priority"]) for each in first["Destinations"]]
+    listed = [
+        (destination["URI"], destination["priority"]) for destination in first["Destinations"]
+    ]
     assert (first["id"], listed) == (1, [("sip:192.0.2.4", 5), ("sip:192.0.2.3", 0)])
     assert commands.call("ds_set_state", ["i", "default:1", "sip:192.0.2.4"]) == "OK"
     (first, _) = commands.call("ds_list", {})["PARTITIONS"][0]["SETS"]
-    assert {each["URI"]: each["state"] for each in first["Destinations"]} == {
+    assert {destination["URI"]: destination["state"] for destination in first["Destinations"]} == {
         "sip:192.0.2.3": "Active",
         "sip:192.0.2.4": "Inactive",
     }
 
     def capacities() -> dict[str, int]:
         (balanced,) = commands.call("lb_list", {})["Destinations"]
-        return {each["name"]: each["max"] for each in balanced["Resources"]}
+        return {resource["name"]: resource["max"] for resource in balanced["Resources"]}
 
     source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
     source.reload_if_changed(child.config.gateways)
     build_gateways(source, child.tables.gateways)  # a worker has loaded them too
-    assert [each["id"] for each in commands.call("lb_list", {})["Destinations"]] == [1]
+    assert [destination["id"] for destination in commands.call("lb_list", {})["Destinations"]] == [
+        1
+    ]
     assert capacities() == {"pstn": 3, "conf": 2}
     assert commands.call("lb_resize", ["1", "conf", "0"]) == "OK"
     assert capacities() == {"pstn": 3, "conf": 0}
@@ -471,7 +475,7 @@ def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatc
     load_synchronously(tables, monkeypatch)
 
     def states() -> list[str]:
-        results = [each["State"] for each in commands.call("dr_gw_status", {})["Gateways"]]
+        results = [gateway["State"] for gateway in commands.call("dr_gw_status", {})["Gateways"]]
         return [*results, commands.call("dr_carrier_status", ["cheap"])["Enabled"]]
 
     assert commands.call("dr_reload", {}) == "OK"

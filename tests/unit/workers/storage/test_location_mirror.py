@@ -207,7 +207,9 @@ def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor
         lambda each: mirror.tombstone_table.write(each, [(AOR, tombstone)])
     )
     mirror.poll_remote_changes()
-    remaining = [each.contact.decode() for each in stored(child) if not each.flags & TOMBSTONE_FLAG]
+    remaining = [
+        binding.contact.decode() for binding in stored(child) if not binding.flags & TOMBSTONE_FLAG
+    ]
     assert remaining == left
 
 
@@ -225,7 +227,10 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
     while mirror.continue_rescan():
         pass
     mirror.flush()
-    assert (contacts(mirror), [each.flags for each in stored(child)]) == ([], [TOMBSTONE_FLAG])
+    assert (contacts(mirror), [binding.flags for binding in stored(child)]) == (
+        [],
+        [TOMBSTONE_FLAG],
+    )
 
 
 def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
@@ -237,7 +242,7 @@ def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, 
         child.tables.location, AOR, 0, [live, tombstone, changed_at(0, phone(b"sip:since@h"))]
     )
     assert write(mirror) == ["sip:since@h"]
-    assert [each.flags for each in stored(child)] == [TOMBSTONE_FLAG, 0]
+    assert [binding.flags for binding in stored(child)] == [TOMBSTONE_FLAG, 0]
 
 
 def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirror):
@@ -333,9 +338,9 @@ def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
     """The database rejects non-ASCII characters."""
     trigger = "WHEN NEW.user_agent LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON location {trigger}")
-    table, spoken = child.tables.location, phone(b"sip:a@h1")
-    spoken.user_agent = "Büro".encode()
-    commit_bindings(table, AOR, 0, [spoken])
+    table, non_ascii = child.tables.location, phone(b"sip:a@h1")
+    non_ascii.user_agent = "Büro".encode()
+    commit_bindings(table, AOR, 0, [non_ascii])
     assert write(mirror) == write(mirror) == ["sip:a@h1"]
     assert mirror.counters.get(ids.STORAGE_ROWS_WRITTEN) == 1
     table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
@@ -451,9 +456,9 @@ def test_concurrent_register_and_database_change_are_both_kept(
     mirror.reconcile_with_database()
     written = write(mirror)
     remaining = sorted(
-        each.contact.decode() for each in stored(child) if not each.flags & TOMBSTONE_FLAG
+        binding.contact.decode() for binding in stored(child) if not binding.flags & TOMBSTONE_FLAG
     )
-    assert remaining == written == [f"sip:{each}@h" for each in expected]
+    assert remaining == written == [f"sip:{user}@h" for user in expected]
 
 
 def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
@@ -503,7 +508,7 @@ def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, m
         mirror.table,
     )
     execute(mirror, "CREATE TABLE seen (name, number)")
-    events = [(each, "location", "contact_id") for each in ("INSERT", "UPDATE", "DELETE")]
+    events = [(operation, "location", "contact_id") for operation in ("INSERT", "UPDATE", "DELETE")]
     for change, name, number in (*events, ("INSERT", "sipherd_removed", "id")):
         row = "OLD" if change == "DELETE" else "NEW"
         trigger_body = f"BEGIN INSERT INTO seen VALUES ('{name}', {row}.{number}); END"
@@ -541,9 +546,9 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
     for second in (1, 2):
         for key in (AOR, bob):
             tombstones = [
-                make_binding_tombstone(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")
+                make_binding_tombstone(phone(uri), NOW, 7) for uri in (b"sip:a@h", b"sip:b@h")
             ]
-            put(mirror, *(changed_at(second, each) for each in tombstones), key=key)
+            put(mirror, *(changed_at(second, tombstone) for tombstone in tombstones), key=key)
         assert sorted(key for key, _ in other.tombstone_table.read_new_tombstones()) == [
             AOR,
             AOR,
@@ -562,7 +567,8 @@ def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_m
         "no tombstone is stored for an unknown AoR"
     )
     assert all(
-        each.flags & TOMBSTONE_FLAG for each in decode(other.table.read_with_commit_stamp(bob)[0])
+        binding.flags & TOMBSTONE_FLAG
+        for binding in decode(other.table.read_with_commit_stamp(bob)[0])
     )
 
 
@@ -601,7 +607,7 @@ def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
     put(mirror, changed_at(1, phone(b"sip:a@h")))
     assert execute(mirror, "SELECT attr FROM location") == ["theirs"]
     (
-        put(mirror, *(changed_at(2, each) for each in left)),
+        put(mirror, *(changed_at(2, binding) for binding in left)),
         put(mirror, changed_at(3, phone(b"sip:a@h"))),
     )
     assert execute(mirror, "SELECT attr FROM location") == [None]
@@ -682,13 +688,13 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
         mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], local]
     )
     rescan(mirror)
-    assert [(each.origin, each.modified - NOW) for each in stored(child)] == [
+    assert [(binding.origin, binding.modified - NOW) for binding in stored(child)] == [
         (7, -9),
         (8, -2),
         (7, -1),
     ]
     assert sum(
-        f"{local.version:x}" in each for each in execute(mirror, "SELECT kv_store FROM location")
+        f"{local.version:x}" in row for row in execute(mirror, "SELECT kv_store FROM location")
     )
 
 

@@ -104,11 +104,11 @@ def handler(child: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
             [(f"u{n}", "example.com", f"hash {n}") for n in range(9)]
             + [("u1", "example.net", "another")],
         )
-    noting = RecordingHandler(
+    recording = RecordingHandler(
         child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log))
     )  # type: ignore[arg-type]
-    noting.results = {}
-    return noting
+    recording.results = {}
+    return recording
 
 
 def subscriber_queries(*users: tuple[bytes, bytes | None]) -> list[StorageQuery]:
@@ -494,11 +494,11 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
     realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
     query = SubscriberQuery(b"alice", b"example.com", **realm)
-    known = build_query_cache(child.config.auth, child.tables.access_tables).get_result(
+    user_cache = build_query_cache(child.config.auth, child.tables.access_tables).get_result(
         query.cache_key
     )
-    record = query.encode_result_rows([[*(each.encode() for each in last), b"", b""]])
-    assert (known.state, known.body) == (state, record if is_read else b"")
+    record = query.encode_result_rows([[*(value.encode() for value in last), b"", b""]])
+    assert (user_cache.state, user_cache.body) == (state, record if is_read else b"")
     if is_read:
         cache = build_query_cache(child.config.auth, child.tables.access_tables)
         # only entries about to expire are fetched again

@@ -78,13 +78,13 @@ class Side:
         if self.inbox.empty():
             self.inbox.put((other.number, b"?"))
         self.thread._run_iteration()
-        for each in self.sent:
-            if isinstance(each, dict):
-                self.changes.append(each)
+        for datagram in self.sent:
+            if isinstance(datagram, dict):
+                self.changes.append(datagram)
             else:
-                is_root = isinstance(decode(each[1])[2], int)
-                assert each[0] == (BROADCAST_NODE_ID if is_root else other.number)
-                other.inbox.put((self.number, each[1]))
+                is_root = isinstance(decode(datagram[1])[2], int)
+                assert datagram[0] == (BROADCAST_NODE_ID if is_root else other.number)
+                other.inbox.put((self.number, datagram[1]))
         self.sent.clear()
 
 
@@ -224,8 +224,8 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, mon
         waits.append(timeout), clock.append(clock[-1] + min(timeout, 3))
         return 2, b"?"
 
-    thread._peer_message_queue, took = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
-    thread._sync_state.scan_for_changes = lambda _: clock.append(clock[-1] + next(took))
+    thread._peer_message_queue, durations = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
+    thread._sync_state.scan_for_changes = lambda _: clock.append(clock[-1] + next(durations))
     for _ in range(6):
         thread._run_iteration()
     thread._pause(5.0)
@@ -234,14 +234,14 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, mon
 
 def test_thread_survives_database_errors(child, tmp_path, lines):
     thread, done = Side(child, tmp_path, 1).thread, []
-    troubles = iter(
+    errors = iter(
         (DatabaseUnavailable(), None, SqlStatementRejected("no"), KeyError(7), SystemExit())
     )
 
     def step(name: str) -> None:
         done.append(name)
-        if trouble := next(troubles):
-            raise trouble
+        if error := next(errors):
+            raise error
 
     thread._sync_state.load_replication_state, thread._run_iteration = (
         lambda _: step("load"),
@@ -573,8 +573,10 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
     responses = [rows.build_sync_response(0, peer_checksums)]
     while responses[-1].next_bucket_index:
         responses.append(rows.build_sync_response(responses[-1].next_bucket_index, peer_checksums))
-    assert max(len(encode_sync_response(0, each)) for each in responses) < 3_000
-    assert sorted(record.key for each in responses for record in each.records) == sorted(keys)
+    assert max(len(encode_sync_response(0, response)) for response in responses) < 3_000
+    assert sorted(record.key for response in responses for record in response.records) == sorted(
+        keys
+    )
 
 
 def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatch):
@@ -598,7 +600,7 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
                 responses[-1].next_bucket_index, [0] * SYNC_BUCKET_COUNT
             )
         )
-    reported = [record.key[0] for each in responses for record in each.records]
+    reported = [record.key[0] for response in responses for record in response.records]
     assert sorted(reported) == sorted((short, names[0], names[-1], "alice"))
 
 
@@ -642,7 +644,7 @@ def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypat
     name = "name TEXT DEFAULT (hex(randomblob(9)))"
     ddl = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
     in_database(one, ddl), in_database(other, ddl.lower()), scan(other)
-    rows = ", ".join(f"(7, '{each}', 'sip:{each}', CAST(x'fc' AS TEXT))" for each in "cba")
+    rows = ", ".join(f"(7, '{letter}', 'sip:{letter}', CAST(x'fc' AS TEXT))" for letter in "cba")
     in_database(one, f"INSERT INTO own VALUES {rows}"), scan(one), pull(one, other)
     in_database(one, "UPDATE own SET note = 'new' WHERE name = 'b'")
     assert scan(one) == pull(one, other) == {"own": [second]}

@@ -289,7 +289,7 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
     assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
     tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
-    assert [last_shutdown(each)[0] > 0 for each in (tables.location, tables.dialogs)] == [
+    assert [last_shutdown(table)[0] > 0 for table in (tables.location, tables.dialogs)] == [
         False,
         True,
     ]
@@ -315,7 +315,7 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
         False,
     )
     assert storage.status["loaded"], "workers do not wait any longer to start"
-    listed = [(each["in_use"], each["pending"]) for each in storage.status["databases"]]
+    listed = [(database["in_use"], database["pending"]) for database in storage.status["databases"]]
     assert listed == [(has_phones, 0), (not has_phones, 0)]
     storage.put(opensips_row(2, 5060), database=1), storage.query(QueryKind.SYNC_DIALOGS)
     assert child.tables.dialogs.count == 1 + (not has_phones)
@@ -335,7 +335,11 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     storage.play()
     storage.register("alice")
     assert storage.play(3.9)[0] == set()
-    assert [each["pending"] for each in (storage.status, *storage.status["databases"])] == [1, 1, 0]
+    assert [status["pending"] for status in (storage.status, *storage.status["databases"])] == [
+        1,
+        1,
+        0,
+    ]
     assert not storage.status["databases"][0]["current"]
     assert storage.play(0.2)[0] == {"alice"}
     storage.register("bob")
@@ -359,7 +363,7 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
 )
 def test_reconnected_database_receives_missed_writes(storage, settings, second):
     def in_use() -> list[bool]:
-        return [each["in_use"] for each in storage.status["databases"]]
+        return [database["in_use"] for database in storage.status["databases"]]
 
     started_at = int(time.time())
     storage.play()
@@ -376,7 +380,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     storage.register("b")
     assert storage.play(1) == [{"a"}, {"a", "b"}]
     assert in_use() == [False, True]
-    assert [each["allowed"] for each in storage.status["databases"]] == [False, True]
+    assert [database["allowed"] for database in storage.status["databases"]] == [False, True]
     assert storage.status["policy"] == settings["policy"]
     storage.query(QueryKind.SET_DATABASE, 0, 1, 1)
     storage.play(1)
@@ -459,7 +463,7 @@ def test_up_to_date_database_gets_no_writes_on_return(storage):
 @pytest.mark.parametrize("settings", [{"calls": "realtime", "policy": "parallel"}])
 def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
     def statuses(*names: str) -> list[list[Any]]:
-        return [[each[name] for each in storage.status["databases"]] for name in names]
+        return [[database[name] for database in storage.status["databases"]] for name in names]
 
     storage.play()
     storage.process.database_set.databases[1].conflict_retry_count = 3
@@ -496,8 +500,8 @@ def test_databases_lost_while_idle_are_shown_as_down(storage, records):
     storage.play()
     for database in storage.process.database_set.databases:
         event.listen(database.engine, "commit", lose_connection)
-    for each in storage.process.database_set.mirrored_tables:
-        each.start_rescan()
+    for table in storage.process.database_set.mirrored_tables:
+        table.start_rescan()
     storage.process.database_set.continue_rescan()
     end_call(records, 1), storage.advance(11), storage.advance(1)
     assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
@@ -659,7 +663,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     assert storage.play()[0] == {*names}
     user_cache, keys = get_subscriber_cache(child, child.tables.access_tables), []
     child.tables.storage_queries.push(0, b"", 0, b"no query")
-    for number, name in enumerate(each.encode() for each in names):
+    for number, name in enumerate(user.encode() for user in names):
         keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
         query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
         child.tables.storage_queries.push(0, b"", 0, encode_storage_query(query))
@@ -1110,12 +1114,12 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
     """OpenSIPS sometimes empties `vars`."""
     storage.call(), storage.play(1)
     table = storage.child.tables.dialogs
-    (before,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    (before,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     storage.execute("UPDATE dialog SET vars = NULL, timeout = timeout + 7")
     storage.put(opensips_row(2, 5060, to_tag=""))
     storage.child.tables.process_table.claim_row(0, os.getpid(), "supervisor", int(time.time()) + 5)
     storage.end(), storage.begin(), storage.play(1)
-    (after,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    (after,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
     assert (after.dialog_id_number, after.version > before.version) == (
         before.dialog_id_number,
@@ -1128,7 +1132,7 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
 def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
     tracker, table, encode = storage.call(), storage.child.tables.dialogs, dialog_mirror.encode
     storage.play(1)
-    (call,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    (call,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     call.version += 1  # by another node
     storage.execute("DELETE FROM dialog"), storage.put(dialog_row(call))
 
@@ -1168,7 +1172,7 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
         storage.put(dialog_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
     child.config = with_setting(child.config, "dialog", "options_ping_interval", 41)  # by a reload
     storage.play()
-    calls = [decode_call(*each) for each in child.tables.dialogs.scan(0, 9)[0]]
+    calls = [decode_call(*row) for row in child.tables.dialogs.scan(0, 9)[0]]
     owners = {b"ours": 7, b"theirs": 9} if is_shared else {b"ours": 7}
     assert {each.call_id: each.owner_node for each in calls} == owners
     (call,) = (each for each in calls if each.call_id == b"ours")
@@ -1340,7 +1344,7 @@ def test_old_cdr_file_is_never_read_twice(storage, records):
     end_call(records, 0), storage.advance(1)  # the clock was set back
     storage.execute("DELETE FROM sipherd_accounted WHERE id != 7")  # as left by earlier versions
     end_call(records, 5), storage.advance(1)
-    assert storage.execute("SELECT callid FROM acc ORDER BY id") == [(each,) for each in "123405"]
+    assert storage.execute("SELECT callid FROM acc ORDER BY id") == [(digit,) for digit in "123405"]
 
 
 def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch):
@@ -1450,7 +1454,7 @@ def test_register_response_reflects_database_result(storage, lines):
     for event_ in ("register failed", "lookup failed", "expired rows not deleted"):
         assert any(f'{event_} error="no such table: location"' in line for line in lines)
     assert any(
-        "row refused table=location key=carol@new.example error=no" in each for each in lines
+        "row refused table=location key=carol@new.example error=no" in line for line in lines
     )
 
 

@@ -44,7 +44,7 @@ def change(url: str, statement: str) -> None:
 def hashes(password: bytes, realm: bytes = b"example.com") -> list[str]:
     ha1s = (*compute_all_ha1s(b"bob", realm, password),)
     full = compute_ha1(0, b"bob@example.com", realm, password)
-    return [each.decode() for each in (*ha1s, full)]
+    return [ha1.decode() for ha1 in (*ha1s, full)]
 
 
 def test_password_change_by_other_tool_clears_old_hashes(url: str) -> None:
@@ -89,7 +89,7 @@ def test_schema_of_other_version_is_reported_only_if_unusable(url: str) -> None:
     assert setup.check_database(url) == ["table uri has version 99, not 2"]
     change(url, "DROP TABLE uri"), change(url, "DROP TABLE version")
     missing = ("table uri", "column domain.accept_subdomain", "table version")
-    assert setup.check_database(url) == [f"{each} is missing" for each in missing]
+    assert setup.check_database(url) == [f"{column} is missing" for column in missing]
 
 
 def test_duplicate_rows_count_in_record_checksum(url: str) -> None:

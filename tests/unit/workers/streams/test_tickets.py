@@ -37,6 +37,6 @@ def test_session_resumes_on_any_context_with_same_ticket_key(directory):
     for verify_mode in (ssl.CERT_NONE, ssl.CERT_OPTIONAL):
         session = handshake(server_context(directory, key, verify_mode), phone).session
         for shared in (key, os.urandom(TLS_TICKET_KEY_BYTES)):
-            met = handshake(server_context(directory, shared, verify_mode), phone, session)
-            reused.append(met.session_reused)
+            connection = handshake(server_context(directory, shared, verify_mode), phone, session)
+            reused.append(connection.session_reused)
     assert reused == [True, False, False, False]

@@ -126,8 +126,10 @@ class FakeResources:
         self.up: set[int] = set()
         self.used: Any = None  # the addresses whose sockets were last kept open
         self.done: Counter[str] = Counter()
-        say = self._log
-        self.log = SimpleNamespace(debug=say, info=say, notice=say, warning=say, error=say)
+        record = self._log
+        self.log = SimpleNamespace(
+            debug=record, info=record, notice=record, warning=record, error=record
+        )
         self.config = SimpleNamespace(
             workers=SimpleNamespace(
                 slow_seconds=3.0, hang_seconds=10.0, udp=2, drain_seconds=drain_s

@@ -65,14 +65,22 @@ def test_slow_exiting_worker_does_not_delay_datagrams(system):
 
 def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
     """Its slot remains as long as a call is ringing at another worker of its generation."""
-    fed: list[float] = []
+    watchdog_times: list[float] = []
     system.property.systemd_notifier.watchdog_ping_interval_s = 2.0
-    system.property.systemd_notifier.notify_watchdog = lambda: fed.append(system.machine.clock)
+    system.property.systemd_notifier.notify_watchdog = lambda: watchdog_times.append(
+        system.machine.clock
+    )
     system.calls = {1: 1}
     kill = lambda: system.kill_random_worker(lambda: system.generations.draining[0])  # noqa: E731
-    script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
+    script = [
+        system.send(signal.SIGTTIN),
+        *system.passes(2),
+        kill,
+        *system.passes(4),
+        watchdog_times.clear,
+    ]
     assert system.run(*script, *system.passes(8), system.send(signal.SIGQUIT)) == 0
-    assert len(fed) >= 4
+    assert len(watchdog_times) >= 4
 
 
 def test_worker_that_exits_during_handover_is_replaced(system):
@@ -326,9 +334,9 @@ def test_every_pair_of_events_at_every_moment(first):
         system.calls = {0: 1} if delay_steps % 2 else {}
 
         def observe(system: System = system) -> None:
-            coming = system.generations.starting_generation
-            steps_seen.add(coming.state if coming else None)
-            steps_seen.update(each.state for each in system.generations.draining)
+            starting = system.generations.starting_generation
+            steps_seen.add(starting.state if starting else None)
+            steps_seen.update(generation.state for generation in system.generations.draining)
 
         def hang_up(system: System = system) -> None:
             system.calls.clear()
@@ -344,8 +352,8 @@ def test_every_pair_of_events_at_every_moment(first):
         )
         assert status == 0, (second, delay_steps, system.property.count_logged)
         assert not system.machine.running, (second, delay_steps)
-        orders = {system.worker_table.get_command(index) for index in range(MAX_WORKER_SLOTS)}
-        assert orders <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, delay_steps)
+        commands = {system.worker_table.get_command(index) for index in range(MAX_WORKER_SLOTS)}
+        assert commands <= {WorkerCommand.NO_WORKER, WorkerCommand.EXIT}, (second, delay_steps)
         system.world.close()
     gc.collect()  # free the shared memory mappings
     if first == "TTIN":

@@ -71,8 +71,8 @@ class ScenarioEnded(BaseException):
 class RecordingProxy:
     """Proxy that records calls to selected methods of an object."""
 
-    def __init__(self, whole: Any, names: tuple[str, ...], note: Callable[..., None]) -> None:
-        self._whole, self._names, self._note = whole, names, note
+    def __init__(self, whole: Any, names: tuple[str, ...], record: Callable[..., None]) -> None:
+        self._whole, self._names, self._note = whole, names, record
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._whole, name)

@@ -193,14 +193,14 @@ def test_child_forked_during_open_offer_replies_to_it():
     world.request_reload(ConfigRevision(NEW, CODE))
     first.poll()
     world.slots[1].pid = 0  # the child has crashed
-    reborn = Process(world.config_reload_state, 2)
+    replacement = Process(world.config_reload_state, 2)
     world.slots[1].pid = 3
     world.tick()
     assert world.config_reload_state.committed_revision_number == 1
-    world.poll_children(reborn)
+    world.poll_children(replacement)
     assert world.config_reload_state.committed_revision_number == 2
-    reborn.poll()
-    assert reborn.config == NEW
+    replacement.poll()
+    assert replacement.config == NEW
 
 
 def test_slot_without_process_is_not_waited_for():
@@ -215,9 +215,9 @@ def test_child_forked_after_commit_starts_with_current_revision():
     world = World()
     world.request_reload(ConfigRevision(NEW, CODE))
     world.poll_children()
-    reborn = Process(world.config_reload_state, 2)
-    reborn.poll()
-    assert (reborn.commits, world.config_reload_state.get_active_revision(2)) == (0, 2)
+    replacement = Process(world.config_reload_state, 2)
+    replacement.poll()
+    assert (replacement.commits, world.config_reload_state.get_active_revision(2)) == (0, 2)
 
 
 def test_workers_started_for_rejected_revision_are_abandoned():
@@ -305,9 +305,9 @@ def test_reload_command_receives_first_errors():
         None, ExitCode.CONFIG_ERROR, b"".join(b"%d%b\n" % (n, b"x" * 2_000) for n in range(30))
     )
     refused = ReloadOutcome.read(world.tables.reload_outcome).refused
-    assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
-    assert {len(each) for each in refused} == {MAX_ERROR_MESSAGE_CHARS}
-    assert [len(each) for each in world.rejection_reasons] == [2_001] * MAX_REPORTED_ERRORS, (
+    assert [reason[:2] for reason in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
+    assert {len(reason) for reason in refused} == {MAX_ERROR_MESSAGE_CHARS}
+    assert [len(reason) for reason in world.rejection_reasons] == [2_001] * MAX_REPORTED_ERRORS, (
         "the log has the full errors"
     )
 
@@ -454,9 +454,10 @@ def test_changed_gateway_set_is_reported_and_reloadable(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("pipe", "more", "slips"), [("old", "", []), ("other", "", ["old"]), ("old", "x = 1", ["new"])]
+    ("pipe", "more", "lint_errors"),
+    [("old", "", []), ("other", "", ["old"]), ("old", "x = 1", ["new"])],
 )
-def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips, tmp_path):
+def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, lint_errors, tmp_path):
     file, policy = tmp_path / "s.toml", tmp_path / "policy.py"
     text = '[routing]\nscript = "policy.py"\n[ratelimit]\npipes = [{name = "old", limit = 3}]\n'
     policy.write_text("async def on_request(r):\n    r.pipe('new'), r.pipe('old')\n")
@@ -468,8 +469,8 @@ def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips
     try:
         load_config_revision(running, serving)
     except ConfigError as error:
-        results = [each.partition("pipe(): ")[2].split()[0] for each in error.errors]
-    assert results == slips
+        results = [line.partition("pipe(): ")[2].split()[0] for line in error.errors]
+    assert results == lint_errors
 
 
 def test_oversized_policy_gives_readable_error():

@@ -96,11 +96,11 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
         create_initial_slots(SPECS, resources.config.listen.udp),
         resources.socket_groups.values(),
     )
-    for each in family.slots:
-        resources.open_stop_eventfd(each)
-        first = each.stop_fd
-        resources.open_stop_eventfd(each)
-        assert first == each.stop_fd or not is_open(first)
+    for child_slot in family.slots:
+        resources.open_stop_eventfd(child_slot)
+        first = child_slot.stop_fd
+        resources.open_stop_eventfd(child_slot)
+        assert first == child_slot.stop_fd or not is_open(first)
     slot, output = family.slots[2], resources.log_output
     slot.was_ever_ready, slot.heartbeat_at = True, 77.0
     ready = os.dup(resources.readiness_pipe[0])
@@ -118,12 +118,17 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     )
     assert (child.role, child.log_levels) == ("udp worker", output.log_levels)
     assert (child.sockets, child.next_worker_sockets) == ([group.fds[1:2]], [group.fds[2:]])
-    assert [is_open(each.stop_fd) for each in family.slots] == [False, False, True, False]
+    assert [is_open(child_slot.stop_fd) for child_slot in family.slots] == [
+        False,
+        False,
+        True,
+        False,
+    ]
     assert [*map(is_open, group.fds)] == [False, True, True]
     assert not any(
         map(is_open, (resources.liveness_pipe[1], resources.readiness_pipe[0], output.pipe.reader))
     )
-    assert [each.fd for each in resources.stream_tables.listeners] == [-1]
+    assert [listener.fd for listener in resources.stream_tables.listeners] == [-1]
     assert (child.config, child.tables is resources.tables) == (resources.config, True)
     assert is_same_policy_bytecode(
         child.policy_bytecode, compile_script(resources.config.routing.script)
@@ -190,7 +195,7 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
     new = WorkerGeneration(2, endpoints, slots, WorkerGenerationState.PREPARING)
     resources.allocate_for_workers(new.endpoints, [3, 4])
     (one, two), slots[0].heartbeat_at = (
-        (resources.socket_groups[each].fds for each in endpoints),
+        (resources.socket_groups[endpoint].fds for endpoint in endpoints),
         77.0,
     )
     child = resources.init_forked_child(slots[0], slots, [old, new])
@@ -200,7 +205,7 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
         0.0,
     )
     assert (child.sockets, child.next_worker_sockets) == ([one[:1], two[:1]], [one[1:], two[1:]])
-    assert [each.hostport.decode() for each in child.listeners] == [*map(str, endpoints)]
+    assert [listener.hostport.decode() for listener in child.listeners] == [*map(str, endpoints)]
     assert child.listener_ids_by_draining_worker == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
         process = resources.tables.process_table.read_row(row)
@@ -280,8 +285,8 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
     )
     adopted = adopt_inherited_resources(config, state, SystemdNotifier(), tmp_path)
     assert [
-        (each.lookups_mailbox, each.clusterer_mailbox, each.stream_tables)
-        for each in (resources, adopted)
+        (version.lookups_mailbox, version.clusterer_mailbox, version.stream_tables)
+        for version in (resources, adopted)
     ] == [(None, None, None)] * 2
     assert state.is_reload_pending
     # a listener that the previous program did not have
@@ -350,8 +355,10 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
         resources.config, state, resources.systemd_notifier, tmp_path
     )
     assert (tmp_path / "trace-off.state").exists()
-    bells = [[box.eventfd for box in each.stream_tables.mailboxes] for each in (resources, adopted)]
-    assert bells[0] == bells[1]
+    eventfds = [
+        [box.eventfd for box in version.stream_tables.mailboxes] for version in (resources, adopted)
+    ]
+    assert eventfds[0] == eventfds[1]
     same = ["child_nice_value", "socket_groups", "liveness_pipe", "readiness_pipe", "secret"]
     same += ["inbox_eventfds", "change_reader_eventfds", "lock_fd", "systemd_notifier"]
     resources.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
@@ -388,6 +395,6 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     assert restored.config_reload_state.fd == resources.config_reload_state.fd
     assert restored.config_reload_state.committed_revision_number == 2
     assert restored.policy_bytecode == resources.policy_bytecode
-    for each in (adopted, restored):
-        each.stream_tables.listeners[0].sock.detach()
+    for version in (adopted, restored):
+        version.stream_tables.listeners[0].sock.detach()
     resources.close_unused_sockets(set())

@@ -164,9 +164,9 @@ def test_wake_all_signals_shared_and_worker_eventfds():
         wakeup_fd=shared_fd, inbox_eventfds=own, tables=SimpleNamespace(worker_table=worker_table)
     )
     SupervisorResources.wake_all_children(resources)
-    assert [os.eventfd_read(each) for each in (shared_fd, *own[1:])] == [1, 1, 1]
-    for each in (shared_fd, *own):
-        os.close(each)
+    assert [os.eventfd_read(fd) for fd in (shared_fd, *own[1:])] == [1, 1, 1]
+    for fd in (shared_fd, *own):
+        os.close(fd)
 
 
 def test_kernel_steers_datagram_to_owner_of_call_id(group):
@@ -245,10 +245,12 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, expected, monk
     monkeypatch.setattr(bpf, "attach_bpf_program", attach_program)
     attach_call_id_steering([group], 3, log)
     assert tried == [
-        steering.build_steering_program(3, each)
-        for each in CALL_ID_SEARCH_LIMIT_CHOICES[: 1 + (ENOMEM in errors)]
+        steering.build_steering_program(3, limit)
+        for limit in CALL_ID_SEARCH_LIMIT_CHOICES[: 1 + (ENOMEM in errors)]
     ]
-    assert [each[2] for each in log.events] == [{"reason": os.strerror(each)} for each in expected]
+    assert [event[2] for event in log.events] == [
+        {"reason": os.strerror(error)} for error in expected
+    ]
 
 
 def test_steering_works_with_small_optmem_max():
@@ -369,8 +371,8 @@ def test_outgoing_connection_uses_listener_address():
 
 
 def test_stream_listener_uses_advertised_address():
-    known = Endpoint("203.0.113.5", 5070)
-    for advertised, host in ((None, b"127.0.0.1:5060"), (known, b"203.0.113.5:5070")):
+    public = Endpoint("203.0.113.5", 5070)
+    for advertised, host in ((None, b"127.0.0.1:5060"), (public, b"203.0.113.5:5070")):
         endpoint = Endpoint("127.0.0.1", 5060, advertised)
         listener = StreamListener(1, WS, endpoint, None)  # type: ignore[arg-type]
         assert listener.address.transport == listener.advertised_address.transport == WS
@@ -655,12 +657,16 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
         phone = socket.create_connection(listener.getsockname())
         listener.setblocking(True)
         with phone, listener.accept()[0] as accepted:
-            options = {each: accepted.getsockopt(socket.IPPROTO_TCP, each) for each in expected}
+            options = {
+                option: accepted.getsockopt(socket.IPPROTO_TCP, option) for option in expected
+            }
             assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
     assert options == expected
     with socket.socket() as sock:  # outgoing connections get the same options
         StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).bind_outgoing_socket(sock)
-        assert {each: sock.getsockopt(socket.IPPROTO_TCP, each) for each in expected} == expected
+        assert {
+            option: sock.getsockopt(socket.IPPROTO_TCP, option) for option in expected
+        } == expected
         assert sock.getsockname()[1] == 0, "no port is bound yet, so one port can serve many peers"
 
 
@@ -681,10 +687,11 @@ def test_kernel_name_pads_port_to_four_hex_digits():
 def test_each_listener_of_streams_has_a_number_of_its_own():
     listen = {name: [f"127.0.0.{n}:{free_tcp_port()}"] for n, name in ((1, "ws"), (2, "tcp"))}
     listeners = open_stream_listeners(Config.model_validate({"listen": listen}))
-    for each in listeners:
-        each.sock.close()
+    for listener in listeners:
+        listener.sock.close()
     assert [
-        (each.listener_id - FIRST_STREAM_LISTENER_ID, each.transport) for each in listeners
+        (listener.listener_id - FIRST_STREAM_LISTENER_ID, listener.transport)
+        for listener in listeners
     ] == [
         (0, TCP),
         (1, WS),

@@ -74,26 +74,28 @@ def test_it_serves_once_every_process_is_up(world, late):
 
 
 def test_watchdog_is_fed_while_all_children_are_alive(world):
-    fed: list[float] = []
+    watchdog_times: list[float] = []
     manager = world.property.systemd_notifier
     manager.watchdog_ping_interval_s = 1.5
-    manager.notify_watchdog = lambda: fed.append(world.machine.clock)  # type: ignore[method-assign]
+    manager.notify_watchdog = lambda: watchdog_times.append(world.machine.clock)  # type: ignore[method-assign]
     hangs = [world.silent(2.0, FIRST_ROW)] * 3
     assert world.run(*[world.later(1.0)] * 9, *hangs) == 0
-    assert fed == [102.0, 104.0, 106.0, 108.0, 111.0]
+    assert watchdog_times == [102.0, 104.0, 106.0, 108.0, 111.0]
 
 
 def test_pending_restart_does_not_starve_watchdog(world):
-    fed: list[float] = []
+    watchdog_times: list[float] = []
     world.property.systemd_notifier.watchdog_ping_interval_s = 1.5
-    world.property.systemd_notifier.notify_watchdog = lambda: fed.append(world.machine.clock)
+    world.property.systemd_notifier.notify_watchdog = lambda: watchdog_times.append(
+        world.machine.clock
+    )
 
     def kill() -> None:
         world.machine.fork_fails = 100
         world.machine.end(world.pids[2], None, signal.SIGKILL)
 
     assert world.run(kill, *[world.later(1.0)] * 4) == 0
-    assert len(fed) == 2
+    assert len(watchdog_times) == 2
 
 
 def test_worker_killed_after_drain_is_not_replaced_and_stop_is_clean(system):

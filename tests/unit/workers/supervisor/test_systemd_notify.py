@@ -41,9 +41,9 @@ def make_notifier() -> Iterator[NotifierFactory]:
         return notifiers[-1]
 
     yield manager
-    for each in notifiers:
-        if each._socket is not None:
-            each._socket.close()
+    for notifier in notifiers:
+        if notifier._socket is not None:
+            notifier._socket.close()
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_watchdog_interval_is_half_of_period_if_pid_matches(
 
 
 @pytest.mark.parametrize(
-    ("tell", "expected"),
+    ("notify", "expected"),
     [
         (lambda manager: manager.notify_ready("up"), "READY=1\nSTATUS=up"),
         (lambda manager: manager.notify_status("x"), "STATUS=x"),
@@ -85,8 +85,8 @@ def test_watchdog_interval_is_half_of_period_if_pid_matches(
         (lambda manager: manager.remove_stored_fds("a"), "FDSTOREREMOVE=1\nFDNAME=a"),
     ],
 )
-def test_notification_messages(tell, expected, listener, make_notifier):
-    tell(make_notifier({"NOTIFY_SOCKET": listener.getsockname()}))
+def test_notification_messages(notify, expected, listener, make_notifier):
+    notify(make_notifier({"NOTIFY_SOCKET": listener.getsockname()}))
     assert listener.recv(999).decode().startswith(expected)
 
 

@@ -299,7 +299,9 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
     variables = {UPGRADE_STATE_FD_ENV_VAR: str(fd := upgrade_state.write_upgrade_state(state))}
     upgrade_state.accept_upgrade_state(state, variables)
     assert (variables, os.get_inheritable(state.lock_fd)) == ({}, False)
-    assert not any(os.path.exists(f"/proc/self/fd/{each}") for each in (fd, *state.files.values()))
+    assert not any(
+        os.path.exists(f"/proc/self/fd/{descriptor}") for descriptor in (fd, *state.files.values())
+    )
 
 
 def test_trial_run_reports_its_version():

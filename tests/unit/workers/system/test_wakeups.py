@@ -28,14 +28,14 @@ NOW = 1_700_000_000
 def test_each_listener_gets_shared_wakeup_once():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
     eventfds = [EventfdWakeupListener(eventfd), EventfdWakeupListener(eventfd)]
-    assert not any(is_readable(bell.fileno()) for bell in eventfds)
+    assert not any(is_readable(fd.fileno()) for fd in eventfds)
     signal_eventfd(eventfd)
-    for bell in eventfds:
-        assert is_readable(bell.fileno())
-        bell.clear_wakeup()
-        assert not is_readable(bell.fileno())
+    for fd in eventfds:
+        assert is_readable(fd.fileno())
+        fd.clear_wakeup()
+        assert not is_readable(fd.fileno())
     signal_eventfd(eventfd)
-    assert all(is_readable(bell.fileno()) for bell in eventfds)
+    assert all(is_readable(fd.fileno()) for fd in eventfds)
 
 
 def test_signalling_saturated_eventfd_is_harmless():

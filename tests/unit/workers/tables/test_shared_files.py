@@ -15,8 +15,8 @@ from workers.tables.streams import MAX_STREAMS_PROCESSES, StreamTables
 
 
 def with_all(config: Config, **sections: Any) -> Config:
-    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
-    return Config.model_validate(kept | sections)
+    base = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    return Config.model_validate(base | sections)
 
 
 def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log, tmp_path):
@@ -25,7 +25,7 @@ def test_each_start_has_new_hash_seeds_and_removes_upgrade_counters(config, log,
     for _ in range(2):
         (tmp_path / "processes-2.table").touch()
         tables = open_shared_tables(config, log)
-        seeds |= {each.seed for each in (tables.profiles, tables.pipes, tables.flood_sources)}
+        seeds |= {table.seed for table in (tables.profiles, tables.pipes, tables.flood_sources)}
         assert not (tmp_path / "processes-2.table").exists()
         tables.close(clean=True)
     assert len(seeds) == 6
@@ -48,7 +48,7 @@ def test_synced_state_is_per_cluster(config, log):
     second = {"id": 5, "peers": {3: "tcp://127.0.0.3"}, "contents": ["limits"]}
     tables = open_shared_tables(with_all(config, cluster=first | {"further": [second]}), log)
     tables.cluster.set_synced(5, True)
-    assert [tables.cluster.is_synced(each) for each in (1, 5)] == [False, True]
+    assert [tables.cluster.is_synced(cluster_id) for cluster_id in (1, 5)] == [False, True]
     tables.close(clean=True)
 
 
@@ -72,11 +72,11 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
     assert len(streams.mailboxes) == len(streams.flow_tables.tables) == MAX_STREAMS_PROCESSES
     assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst fits"
     sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
-    eventfds = tuple(each.eventfd for each in streams.mailboxes)
-    for each in (
+    eventfds = tuple(mailbox.eventfd for mailbox in streams.mailboxes)
+    for stream_tables in (
         streams,
         StreamTables.from_descriptors(config, sockets, streams.file_descriptors(), eventfds),
     ):
-        assert [address.hostport.decode() for address in each.listen_addresses] == hosts
-        each.stop_listening()
-        assert [listener.sock.fileno() for listener in each.listeners] == [-1, -1]
+        assert [address.hostport.decode() for address in stream_tables.listen_addresses] == hosts
+        stream_tables.stop_listening()
+        assert [listener.sock.fileno() for listener in stream_tables.listeners] == [-1, -1]

@@ -293,17 +293,17 @@ def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
         streams = StreamTables.open(config)
         assert streams is not None
         numbers |= {
-            each.add_connection(0, 0, 0, False, 0, b"") for each in streams.flow_tables.tables
+            table.add_connection(0, 0, 0, False, 0, b"") for table in streams.flow_tables.tables
         }
         sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
-        eventfds = tuple(each.eventfd for each in streams.mailboxes)
+        eventfds = tuple(mailbox.eventfd for mailbox in streams.mailboxes)
         streams.mailboxes[-1].put(b"late")
         upgraded = StreamTables.from_descriptors(
             config, sockets, streams.file_descriptors(), eventfds
         )
         assert upgraded.listen_addresses == streams.listen_addresses
         assert upgraded.mailboxes[-1].pop_messages(9) == [b"late"]
-        assert [each.process_index for each in upgraded.flow_tables.tables] == [
+        assert [table.process_index for table in upgraded.flow_tables.tables] == [
             *range(len(eventfds))
         ]
         streams.stop_listening(), upgraded.stop_listening()

@@ -329,15 +329,17 @@ def test_kit_acts_as_compliant_caller_and_callee(kit):
     (ok,) = harness.answer(invite, 200, headers={"Contact": "<sip:his@10.0.0.2>"})
     assert ok.message.named(b"Contact") == [b"<sip:his@10.0.0.2>"]
     sent = [harness.follow_up(ok, method, listener=1)[0] for method in ("ACK", "INFO", "BYE")]
-    assert {(each.to.host, each.header("Route")) for each in sent} == {(b"10.0.0.2", None)}
-    assert {(each.listener, each.header("Contact")) for each in sent} == {(0, None)}
-    ack, info, bye = (each.message.cseq for each in sent)
+    assert {(datagram.to.host, datagram.header("Route")) for datagram in sent} == {
+        (b"10.0.0.2", None)
+    }
+    assert {(datagram.listener, datagram.header("Contact")) for datagram in sent} == {(0, None)}
+    ack, info, bye = (datagram.message.cseq for datagram in sent)
     assert invite.message.cseq == ack < info < bye
     (refused,) = harness.answer(sent[-1], 481)
     assert (refused.listener, refused.header("To")) == (1, ok.header("To"))
     assert refused.header("Contact") is None
     harness.answer(harness.follow_up(ok, "INVITE", listener=1)[-1], 488)
-    assert not [each for each in harness.advance(2) if each.line.startswith("488")], (
+    assert not [datagram for datagram in harness.advance(2) if datagram.line.startswith("488")], (
         "the 488 was acknowledged"
     )
 
@@ -349,9 +351,11 @@ def test_kit_caller_acks_failures_and_hangs_up_on_same_listener(kit):
         harness.request("INVITE", "sip:bob@office.example", listener=1)[-1] for _ in range(3)
     ]
     assert harness.answer(invites[0], 302)[-1].line.startswith("302")
-    assert {each.listener for each in harness.hang_up()} == {1}
-    sent = [each for _ in range(200) for each in harness.advance(0.4)]
-    assert sum(each.to.host == b"192.0.2.1" for each in sent) == 2, "no response is retransmitted"
+    assert {datagram.listener for datagram in harness.hang_up()} == {1}
+    sent = [datagram for _ in range(200) for datagram in harness.advance(0.4)]
+    assert sum(datagram.to.host == b"192.0.2.1" for datagram in sent) == 2, (
+        "no response is retransmitted"
+    )
 
 
 def test_kit_arguments_override_config_file(kit, tmp_path):
@@ -460,7 +464,7 @@ def test_malformed_invite_does_not_affect_other_calls(kit, broken):
     harness = kit()
     harness.register("sip:bob@office.example", "sip:bob@192.0.2.2")
     harness.request("INVITE", "sip:bob@office.example")
-    assert all(each.data.startswith(b"SIP/2.0 400 ") for each in harness.receive(broken))
+    assert all(datagram.data.startswith(b"SIP/2.0 400 ") for datagram in harness.receive(broken))
     assert harness.hang_up()[0].line.startswith("200")
     assert harness.request("INVITE", "sip:nobody@office.example")[-1].message.status >= 400
 
@@ -471,9 +475,9 @@ def test_all_configured_listeners_exist_with_advertised_addresses(tmp_path):
         'tcp = ["10.0.0.5:5060", "10.0.1.5:5060=203.0.113.5:5080"]\n'
     )
     world = PolicyKit(EXAMPLES.parent / "routing.py", settings=settings).world
-    own = [each.hostport for each in (*world.listeners, *world.streams)]
+    own = [listener.hostport for listener in (*world.listeners, *world.streams)]
     assert own == [b"10.0.0.5:5060", b"10.0.1.5:5060"] * 2
-    assert [each.port for each in world.advertised] == [5060, 5070, 5060, 5080]
+    assert [listener.port for listener in world.advertised] == [5060, 5070, 5060, 5080]
 
 
 def test_each_request_is_new_and_comes_from_given_source(kit):

@@ -132,10 +132,10 @@ class DyingOs:
 
 
 def test_each_cdr_is_written_once_despite_crashes(calls):
-    chance = random.Random(20)
-    deaths = 0
+    rng = random.Random(20)
+    crashes = 0
     next_rename = 5
-    while deaths < KILL_COUNT:
+    while crashes < KILL_COUNT:
         calls.end_calls(ROUND)
 
         def work(in_file: int, store: int) -> None:
@@ -145,14 +145,14 @@ def test_each_cdr_is_written_once_despite_crashes(calls):
             calls.new_sweep().process_due_dialogs()
             arm_crash(0)
 
-        in_file = chance.choice((0, 0, 1, 2, 3))
-        store = 0 if in_file else chance.randrange(1, ROUND * 30)
+        in_file = rng.choice((0, 0, 1, 2, 3))
+        store = 0 if in_file else rng.randrange(1, ROUND * 30)
         status = run(lambda in_file=in_file, store=store: work(in_file, store))  # type: ignore[misc]
         assert status in (0, -signal.SIGKILL)
-        deaths += status != 0
-        if deaths == next_rename and calls.path.exists():
+        crashes += status != 0
+        if crashes == next_rename and calls.path.exists():
             next_rename += KILL_COUNT // 3
-            calls.path.rename(calls.path.with_name(f"cdr.jsonl.{deaths}"))
+            calls.path.rename(calls.path.with_name(f"cdr.jsonl.{crashes}"))
     successor = calls.new_sweep()
     successor.process_due_dialogs()
     # not `count_commit_error`, because a stripe is only recounted when next locked

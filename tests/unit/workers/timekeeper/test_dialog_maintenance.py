@@ -124,7 +124,7 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert synced == [(sum(len(line) + 1 for line in written), 2)], (
         "CDRs are synced to disk before the dialogs are removed"
     )
-    details = [build_cdr(each.record(), [b"price"]) for each in (dialog, other)]
+    details = [build_cdr(call.record(), [b"price"]) for call in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
     assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
     (logged,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
@@ -137,7 +137,7 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     assert file.append([format_cdr(first.key, first.encoded_record, ())])
     assert node.tick(5) == 0
     assert read_last_cdr_dialog_ids(file.path) == [
-        each.record().unique_dialog_id for each in (first, second)
+        call.record().unique_dialog_id for call in (first, second)
     ]
     assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
@@ -238,19 +238,21 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, is_active):
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
     node.tick(5), node.tick(60)  # by then the live call's timer is due
-    results = [CommandRegistry(child).call("history", [each.decode()])["events"] for each in calls]
+    results = [CommandRegistry(child).call("history", [call.decode()])["events"] for call in calls]
     assert ["talked for" in events[0]["event"] for events in results if events] == [
         True,
         False,
     ] * is_active
     history_events = [
         HistoryEvent.decode(body)
-        for each in child.clusterer_mailbox.pop_messages(9)
+        for message in child.clusterer_mailbox.pop_messages(9)
         for body in (
-            split_events(each[1:]) if each[0] == InternalMessage.HISTORY_EVENTS else [each[1:]]
+            split_events(message[1:])
+            if message[0] == InternalMessage.HISTORY_EVENTS
+            else [message[1:]]
         )
     ]
-    assert {(each.call_id, each.node) for each in history_events} == {
+    assert {(event.call_id, event.node) for event in history_events} == {
         (each, 7) for each in calls * is_active
     }
 

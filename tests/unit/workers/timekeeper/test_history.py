@@ -50,7 +50,7 @@ def timekeeper(child):
 
 
 def history_texts(child, subject: str) -> list[str]:
-    return [each["event"] for each in CommandRegistry(child).call("history", [subject])["events"]]
+    return [event["event"] for event in CommandRegistry(child).call("history", [subject])["events"]]
 
 
 def test_history_explains_missed_call_by_expired_registration(child, timekeeper):
@@ -166,7 +166,7 @@ def test_exact_number_match_excludes_similar_numbers(child, timekeeper):
         return len(result["events"]), len(result.get("perhaps", []))
 
     queries = ("555100", "030 555100", "030 777200", "040 777200", "0555100")
-    assert [match_counts(each) for each in queries] == [(1, 0), (0, 2), (1, 0), (0, 0), (0, 3)]
+    assert [match_counts(query) for query in queries] == [(1, 0), (0, 2), (1, 0), (0, 0), (0, 3)]
 
 
 def test_unregistered_contact_does_not_also_expire():
@@ -174,11 +174,11 @@ def test_unregistered_contact_does_not_also_expire():
     for phone, expires in zip(phones, (NOW, NOW, NOW + 1), strict=True):
         phone.expires = expires
     payload = encode_bindings([make_binding_tombstone(phones[0], NOW, 7), *phones[1:]])
-    found = [
+    results = [
         expired_binding_events(ALICE, data, standalone_expiry_cutoffs(7, NOW))
         for data in (payload, b"damaged", None)
     ]
-    assert [[event.user for event in events] for events in found] == [[ALICE], [], []]
+    assert [[event.user for event in events] for events in results] == [[ALICE], [], []]
 
 
 def test_each_contact_expires_and_peer_contact_after_grace_period(child, timekeeper):
@@ -201,11 +201,13 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(child, timekee
 
 
 def test_each_rejection_source_has_its_own_message():
-    sources = [each + b"x" * each.endswith(b" ") for each in rejection_sources.REJECTION_SOURCES]
-    events = [CALL._replace(code=403, rejected_by=each) for each in sources]
-    sentences = {format_rejection_sentence(each._replace(phrase=b"No")) for each in events}
+    sources = [
+        source + b"x" * source.endswith(b" ") for source in rejection_sources.REJECTION_SOURCES
+    ]
+    events = [CALL._replace(code=403, rejected_by=source) for source in sources]
+    sentences = {format_rejection_sentence(event._replace(phrase=b"No")) for event in events}
     assert len(sentences) == len(sources)
-    assert not any("rejected (" in each for each in sentences)
+    assert not any("rejected (" in sentence for sentence in sentences)
     slot_taken = CALL._replace(code=486, rejected_by=b"limit parked")
     assert format_rejection_sentence(slot_taken) == "rejected locally: the parking slot is occupied"
     assert format_rejection_sentence(CALL._replace(code=487)) == "the caller cancelled"
@@ -304,11 +306,11 @@ def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, chil
     for name in b"abacbcadde":
         record.answered_ms = NOW * 1_000 * (name in b"de")
         timekeeper.record_ended_call(b"%c\0a" % name, encode(record))
-    history_events = [HistoryEvent.decode(each[1:]) for each in mailbox.pop_messages(9)]
+    history_events = [HistoryEvent.decode(message[1:]) for message in mailbox.pop_messages(9)]
     timekeeper.replicate_calls()
     (answered,) = mailbox.pop_messages(9)
     history_events += map(HistoryEvent.decode, split_events(answered[1:]))
-    assert [(each.call_id, each.node) for each in history_events] == [
+    assert [(event.call_id, event.node) for event in history_events] == [
         (b"%c" % name, 7) for name in b"abcade"
     ]
     record.created_ms, record.answered_ms = record.created_ms + 1, 0  # the same phone tries again
@@ -399,9 +401,9 @@ def test_resized_history_file_keeps_events(child, timekeeper, lines):
     ]
     larger.close()
     path.write_bytes(b"no history")
-    complaints = []
-    open_event_file(History, path, 2 << 20, lambda *fields, **more: complaints.append(more)).close()
-    assert complaints[0]["kept_as"].read_bytes() == b"no history"
+    errors = []
+    open_event_file(History, path, 2 << 20, lambda *fields, **more: errors.append(more)).close()
+    assert errors[0]["kept_as"].read_bytes() == b"no history"
     path.write_bytes(b"nor this")
     EventHistoryWriter(child).tick(0.0, NOW * 1_000)
     assert ("error" in lines[-1].lower(), "kept_as=" in lines[-1]) == (True, True)

@@ -63,7 +63,7 @@ class RegistrationHarness:
         self.wall += seconds
         self.requests.clear()
         self.registrations.start_due_registrations(groups, is_active, self.wall)
-        return [(each.entry.aor, each.entry.register) for each in self.requests]
+        return [(request.entry.aor, request.entry.register) for request in self.requests]
 
     def registered(self, seconds: int) -> None:
         self.table.write_u32(self.row, REGISTRATION_STATE_FIELD, STATE_REGISTERED)
@@ -74,16 +74,16 @@ class RegistrationHarness:
 def make(
     child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[[], RegistrationHarness]:
-    keepers: list[RegistrationHarness] = []
+    harnesses: list[RegistrationHarness] = []
 
     def send(_child: ChildProcessContext, _call_id: bytes, _message: int, data: bytes) -> bool:
-        if keepers[-1].worker_accepts:
-            keepers[-1].requests.append(GatewayRegistration.decode(data))
-        return keepers[-1].worker_accepts
+        if harnesses[-1].worker_accepts:
+            harnesses[-1].requests.append(GatewayRegistration.decode(data))
+        return harnesses[-1].worker_accepts
 
     def make_harness() -> RegistrationHarness:
-        keepers.append(RegistrationHarness(child))
-        return keepers[-1]
+        harnesses.append(RegistrationHarness(child))
+        return harnesses[-1]
 
     monkeypatch.setattr(registrations, "send_to_worker_of_call", send)
     return make_harness

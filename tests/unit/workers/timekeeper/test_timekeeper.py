@@ -512,7 +512,7 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
 
     def loads() -> list[int]:
         columns = (counters.LOAD, counters.LOAD1M, counters.LOAD10M, counters.LOAD_ALL)
-        return [slots.counter_total(each) for each in columns]
+        return [slots.counter_total(column) for column in columns]
 
     load.tick(10.0)
     assert loads() == [0, 0, 0, 0]
@@ -538,7 +538,7 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
     used[1_003] += 7_200_000_000
     load.tick(85.0)
     columns = (counters.LOAD_ALL, counters.LOAD1M_ALL, counters.LOAD10M_ALL)
-    assert [slots.counter_total(each) for each in columns] == [60, 60 // 60, 100 // 72]
+    assert [slots.counter_total(column) for column in columns] == [60, 60 // 60, 100 // 72]
     slots.release_row(16), slots.release_row(17)
     used[1_003] += 250_000_000
     load.tick(86.0)
@@ -568,7 +568,7 @@ def test_memory_is_trimmed_once_after_each_flood():
         trims.append(pad)
         return 1
 
-    ebb = MemoryTrimmer(trim)
+    trimmer = MemoryTrimmer(trim)
     for transactions in (
         0,
         MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1,
@@ -577,7 +577,7 @@ def test_memory_is_trimmed_once_after_each_flood():
         MIN_PEAK_TRANSACTIONS_FOR_TRIM * 2,
         MIN_PEAK_TRANSACTIONS_FOR_TRIM,
     ):
-        ebb.record_transaction_count(transactions)
+        trimmer.record_transaction_count(transactions)
     assert trims == []
     for transactions in (
         MIN_PEAK_TRANSACTIONS_FOR_TRIM // 2 - 1,
@@ -586,8 +586,8 @@ def test_memory_is_trimmed_once_after_each_flood():
         MIN_PEAK_TRANSACTIONS_FOR_TRIM - 1,
         0,
     ):
-        ebb.record_transaction_count(transactions)
+        trimmer.record_transaction_count(transactions)
     assert trims == [0]
-    ebb.record_transaction_count(MIN_PEAK_TRANSACTIONS_FOR_TRIM)
-    ebb.record_transaction_count(0)
+    trimmer.record_transaction_count(MIN_PEAK_TRANSACTIONS_FOR_TRIM)
+    trimmer.record_transaction_count(0)
     assert trims == [0, 0]

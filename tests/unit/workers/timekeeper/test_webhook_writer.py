@@ -104,7 +104,7 @@ def test_events_wait_limited_time_for_outbox_file(child, timekeeper, lines, fail
         before.close()  # the history file is free now
     before.webhook.outbox.close()
     timekeeper.tick(OUTBOX_OPEN_RETRY_DELAY_S * failures, NOW_MS)
-    assert [each["type"] for each in webhook_events(timekeeper)] == types
+    assert [event["type"] for event in webhook_events(timekeeper)] == types
     assert sum("cannot queue webhook events reason=" in line for line in lines) == failures
 
 
@@ -124,7 +124,7 @@ def test_events_before_files_are_open_are_kept(child, timekeeper):
     timekeeper = EventHistoryWriter(child)
     timekeeper.record_event(HistoryEvent(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
     timekeeper.tick(1.0, NOW_MS)
-    assert [each["type"] for each in webhook_events(timekeeper)] == ["gateway_down"]
+    assert [event["type"] for event in webhook_events(timekeeper)] == ["gateway_down"]
 
 
 def test_expiry_seen_by_several_nodes_is_reported_once(child, timekeeper):
@@ -133,7 +133,7 @@ def test_expiry_seen_by_several_nodes_is_reported_once(child, timekeeper):
         child.config = child.config.model_copy(update={"node": node})
         for kind in (EventKind.EXPIRED, EventKind.UNREGISTERED):
             timekeeper.record_event(HistoryEvent(kind, NOW_MS, ALICE))
-    assert [each["type"] for each in webhook_events(timekeeper)] == [
+    assert [event["type"] for event in webhook_events(timekeeper)] == [
         "expired",
         "unregistered",
         "unregistered",
@@ -363,7 +363,7 @@ def test_only_configured_event_types_are_queued(child, timekeeper):
     child.config = child.config.model_copy(update={"webhook": settings})
     for kind in EventKind:
         timekeeper.record_event(HistoryEvent(kind, NOW_MS, b"north", phrase=b"no answer"))
-    assert [each["data"] for each in webhook_events(timekeeper)] == [
+    assert [event["data"] for event in webhook_events(timekeeper)] == [
         {"gateway": "north", "reason": "no answer"}
     ]
 

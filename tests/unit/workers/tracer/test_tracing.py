@@ -103,7 +103,7 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
     traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, data) for data in (others, expected)])
     traffic.count_sent([(data, PHONE, 1, None) for data in (others, expected)])
     addresses = SERVER.sockaddr + PHONE.sockaddr
-    assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(addresses, expected)] * 2
+    assert [(entry[1], entry[3]) for entry in ring.pop_batch(9)] == [(addresses, expected)] * 2
 
 
 def test_full_ring_drops_copies_without_blocking(child):
@@ -235,7 +235,7 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
         tap.trace_sent([(BYE, phone, 0, None)])
         assert world.tracer.run_iteration(0.0, 1_000_000) == MESSAGE_BATCH_INTERVAL_MS
         sent, received = collector.wait_for_line("BYE", 2)
-    source, to = (each.decode().replace("[", "").replace("]", "") for each in ends)
+    source, to = (endpoint.decode().replace("[", "").replace("]", "") for endpoint in ends)
     redacted = credentials.replace(b"Digest a", b"left out")
     assert sent == hep.CapturedMessage(
         f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", redacted
@@ -245,7 +245,7 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
         str(child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     ).messages_for_call(b"1", 9)
     assert traced_messages[0] == (TIMESTAMP_NS // 1_000, *ends, b"1", redacted)
-    assert [each[1:3] for each in traced_messages] == [(*ends,), (*ends[::-1],)]
+    assert [message[1:3] for message in traced_messages] == [(*ends,), (*ends[::-1],)]
     assert child.tables.process_table.counters(child.process_row).get(TRACED) == 2
 
 
@@ -340,7 +340,7 @@ def test_reload_changes_collector_of_configured_trace(child):
 
 
 @pytest.mark.parametrize(
-    ("orders", "reloads", "is_on"),
+    ("commands", "reloads", "is_on"),
     [
         ([], False, True),
         ([b"false"], False, False),
@@ -348,11 +348,11 @@ def test_reload_changes_collector_of_configured_trace(child):
         ([b"false"], True, True),
     ],
 )
-def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads, is_on):
+def test_disabled_trace_stays_disabled_after_tracer_crash(child, commands, reloads, is_on):
     """A reload while no tracer is running enables it again."""
     child.config = with_setting(child.config, "trace", "hep", "udp:127.0.0.1:9")
     with World(child) as world:
-        for order in orders:
+        for order in commands:
             world.command(b'{"on":%b}' % order)
     (
         child.config_reload_state.propose_new_config(),

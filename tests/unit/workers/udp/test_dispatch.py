@@ -49,10 +49,10 @@ class DispatchSetup:
         self.before = Inbox.create(None, 65_536)
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
-        elder = DrainingWorker(DRAINING_WORKER, self.draining_calls, self.before, listeners)
+        draining = DrainingWorker(DRAINING_WORKER, self.draining_calls, self.before, listeners)
         # has no calls
-        eldest = DrainingWorker(DRAINING_WORKER + 1, DrainingWorkerCalls.create(), self.before, ())
-        self.dispatch.set_draining_workers([eldest, elder])
+        oldest = DrainingWorker(DRAINING_WORKER + 1, DrainingWorkerCalls.create(), self.before, ())
+        self.dispatch.set_draining_workers([oldest, draining])
 
     def receiver_of(self, data: bytes, listener: int = 0) -> int:
         """Return the position of the worker that gets a datagram received on `listener`."""
@@ -113,7 +113,7 @@ def test_handoffs_and_inbox_overflows_are_counted():
     assert post.inboxes[1] is not None
     delivered = len(post.inboxes[1].pop_batch(20))
     assert 0 < delivered < 20
-    assert [post.slots.counter_total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)] == [
+    assert [post.slots.counter_total(counter) for counter in (ids.HANDED_OFF, ids.INBOX_FULL)] == [
         delivered,
         20 - delivered,
     ]
@@ -176,8 +176,8 @@ def test_worker_started_after_sender_receives_messages(child):
     index, directory, tables = 5, child.config.node.runtime_dir, child.tables
     inbox = Inbox.create(str(directory / inbox_file_name(index)), 65_536)
     draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index)))
-    for each in (0, index):  # the first has no draining calls
-        tables.worker_table.init_slot(each, 2, WorkerCommand.DRAIN)
+    for slot in (0, index):  # the first has no draining calls
+        tables.worker_table.init_slot(slot, 2, WorkerCommand.DRAIN)
     tables.worker_table.increment_version()
     draining_calls.add(hash_call_id(b"old"))
     assert [tables.inboxes[index], tables.draining_calls[index]] == [None, None]
@@ -199,7 +199,7 @@ def test_worker_started_after_sender_receives_messages(child):
     lost = 9 - len(inbox.pop_batch(9))
     assert lost
     counted = [
-        tables.process_table.counter_total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)
+        tables.process_table.counter_total(counter) for counter in (ids.HANDED_OFF, ids.INBOX_FULL)
     ]
     assert counted == [10 - lost, lost]
 

@@ -95,9 +95,9 @@ def test_send_failure_is_logged_with_reason(loop, world):
         sender = DatagramSocket(sock.fileno(), 0)
         loop.sockets.append(sender)
         loop.socket_by_listener[0] = sender
-        everybody = parse_address(b"127.255.255.255", 5060)
+        broadcast = parse_address(b"127.255.255.255", 5060)
         closed_flow = address_with_transport(PEER, TLS, 7)
-        loop.transaction_layer.outbox = [(OPTIONS_REQUEST, everybody, 0, None)] * 2
+        loop.transaction_layer.outbox = [(OPTIONS_REQUEST, broadcast, 0, None)] * 2
         loop.send_outbox()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
@@ -342,8 +342,8 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
         + measures.HISTOGRAM_MESSAGE_CLASSES.index("other request") * measures.COLUMNS_PER_HISTOGRAM
     )
     sums_us = [
-        loop.counters.get(each + measures.HISTOGRAM_BUCKET_COUNT)
-        for each in (measures.QUEUE_TIME_COLUMN, column)
+        loop.counters.get(first_column + measures.HISTOGRAM_BUCKET_COUNT)
+        for first_column in (measures.QUEUE_TIME_COLUMN, column)
     ]
     assert sums_us == [3_000, 253_000]
 
@@ -455,10 +455,10 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
         b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0
     )
     loop.send_outbox()
-    assert [each.sent for each in senders.values()] == [[b"to 0"], [b"to 3"]]
+    assert [sender.sent for sender in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
     assert loop.counters.get(ids.SENT_DATAGRAMS) == 2
-    logged = [each[2] for each in world.log.events if each[1] == "send failed"]
+    logged = [event[2] for event in world.log.events if event[1] == "send failed"]
     assert (logged[1]["message"], logged[1]["reason"]) == (b"x" * 80, "Message too long")
 
 

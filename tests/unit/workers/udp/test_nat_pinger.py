@@ -54,9 +54,11 @@ class Harness:
             self.world.sync_clock()
             self.pinger.tick(self.world.now)
             results += self.world.collect()
-        self.responses = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in results]
-        self.listeners = {each.listener for each in results}
-        self.keepalive_responses = [parse_ping_response(each) for each in self.responses]
+        self.responses = [
+            result.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for result in results
+        ]
+        self.listeners = {result.listener for result in results}
+        self.keepalive_responses = [parse_ping_response(response) for response in self.responses]
         return len(results)
 
 

@@ -60,11 +60,11 @@ class FakeRouting:
 
 
 def test_listeners_on_route_interface_are_selected():
-    ruler = FakeRouting()
-    assert ruler.bits(b"10.0.0.9") == 0b0101
-    assert ruler.bits(b"198.51.100.1") == 0b1010
-    assert ruler.bits(b"127.0.0.9") == 0  # no listener on that interface
-    assert ruler.bits(b"192.0.2.1") == 0  # no route
+    routing = FakeRouting()
+    assert routing.bits(b"10.0.0.9") == 0b0101
+    assert routing.bits(b"198.51.100.1") == 0b1010
+    assert routing.bits(b"127.0.0.9") == 0  # no listener on that interface
+    assert routing.bits(b"192.0.2.1") == 0  # no route
 
 
 @pytest.mark.parametrize(
@@ -107,14 +107,14 @@ def test_listener_with_absent_address_does_not_match_missing_route():
 
 
 def test_route_is_cached_for_ten_seconds():
-    ruler = FakeRouting()
+    routing = FakeRouting()
     for now in (0.0, 9.9, 10.0, 19.9):
-        ruler.now = now
-        ruler.bits(b"10.0.0.9")
-    assert len(ruler.lookups) == 2
+        routing.now = now
+        routing.bits(b"10.0.0.9")
+    assert len(routing.lookups) == 2
     for number in range(MAX_CACHED_KERNEL_ROUTES + 1):
-        ruler.bits(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255))
-    assert len(ruler.selector._listener_bitmask_by_destination) <= MAX_CACHED_KERNEL_ROUTES
+        routing.bits(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255))
+    assert len(routing.selector._listener_bitmask_by_destination) <= MAX_CACHED_KERNEL_ROUTES
 
 
 def test_new_local_address_is_used_within_seconds():

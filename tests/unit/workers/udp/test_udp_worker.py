@@ -130,7 +130,7 @@ def test_resolver_queries_only_address_families_of_listeners(listeners, record_t
 def test_the_resolver_knows_each_name_server_and_each_transport(child):
     child.config = with_setting(child.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"])
     child.stream_tables = SimpleNamespace(
-        listen_addresses=[address_with_transport(V4, each) for each in (TLS, TCP)]
+        listen_addresses=[address_with_transport(V4, transport) for transport in (TLS, TCP)]
     )
     resolver = create_resolver(child, lambda fd, readable, writable: None)
     assert resolver._nameservers == ["127.0.0.2", "127.0.0.3"]
@@ -154,9 +154,13 @@ def test_the_registrar_follows_its_settings(child):
         "cseq_delay": 3,
         "match_call_id": True,
     }
-    usual = build_registrar_rules(child)
-    assert (usual.cseq_delay, usual.rejects_too_brief, usual.accepts_path) == (20, True, True)
-    assert (usual.requires_path_support, usual.match_call_id) == (False, False)
+    defaults = build_registrar_rules(child)
+    assert (defaults.cseq_delay, defaults.rejects_too_brief, defaults.accepts_path) == (
+        20,
+        True,
+        True,
+    )
+    assert (defaults.requires_path_support, defaults.match_call_id) == (False, False)
     settings = RegistrarSettings.model_validate(registrar)
     child.config = child.config.model_copy(update={"registrar": settings})
     rules = build_registrar_rules(child)
@@ -222,11 +226,11 @@ def run_initial_wait(
     listen: Callable[[], list[Any]],
     lists: tuple[Lists, Lists],
     beaten_at: float = 0.0,
-    orders: tuple[WorkerCommand | None, ...] = (),
+    commands: tuple[WorkerCommand | None, ...] = (),
     is_supervised: bool = True,
 ) -> tuple[list[Any], list[Any]]:
     """Run `wait_for_initial_data`; return the processed datagrams and what it reported."""
-    processed, reported, ordered = [], [], chain(orders, repeat(None))
+    processed, reported, ordered = [], [], chain(commands, repeat(None))
     worker: Any = SimpleNamespace(
         process_context=SimpleNamespace(
             predecessor_last_heartbeat_at=beaten_at, log=SimpleNamespace(warning=reported.append)
@@ -266,15 +270,18 @@ def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
     reported = run_initial_wait(list, (Lists(), Lists()), beaten_at=5.0)
     assert reported == ([], ["serving before the database is fully loaded"])
     monkeypatch.setattr("workers.udp.process.RESTART_DATA_LOAD_TIMEOUT_S", -1.0)
-    assert run_initial_wait(list, (Lists(), Lists()), orders=(None, WorkerCommand.EXIT)) == ([], [])
+    assert run_initial_wait(list, (Lists(), Lists()), commands=(None, WorkerCommand.EXIT)) == (
+        [],
+        [],
+    )
 
 
 def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
-    waiting, orders = (
+    waiting, commands = (
         [b"x"] * (MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2),
         (None, None, None, WorkerCommand.EXIT),
     )
-    results = run_initial_wait(waiting.copy, (Lists(), Lists()), orders=orders)
+    results = run_initial_wait(waiting.copy, (Lists(), Lists()), commands=commands)
     assert results == ([], [(INBOX_FULL, MAX_DATAGRAMS_BUFFERED_AT_STARTUP // 2)] * 2), (
         "drops start with the third batch"
     )
@@ -474,7 +481,7 @@ def wakes_only_one(poller: select.epoll, fd: int) -> bool:
 
 
 def test_neighbour_socket_is_polled_only_while_watched(pair):
-    ours, neighbour = pair
+    own_socket, neighbour = pair
     counters = FakeCounters()
     own = SimpleNamespace(anycast_router="siblings")
     loop_stub: Any = SimpleNamespace(
@@ -484,7 +491,9 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         flood_guard="guard",
         sockets=[own],
     )
-    quiet, borrowed = (SimpleNamespace(fd=each.fileno(), guard=None) for each in (neighbour, ours))
+    quiet, borrowed = (
+        SimpleNamespace(fd=sock.fileno(), guard=None) for sock in (neighbour, own_socket)
+    )
     with select.epoll() as poller:
         neighbours = NextWorkerSocketWatcher([quiet, borrowed], loop_stub, poller)
         neighbour.send(b"one")
@@ -556,15 +565,15 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         )
         phone, now = Address.parse(b"127.0.0.1", own[1]), int(time.time())
         requests = [build_register(f"u{n}", own[1], domain="example.com") for n in range(20)]
-        ours = [
+        owned = [
             request
             for request in requests
             if worker_index_for_call(child, datagram_call_id_hash(request)) == child.index
         ]
-        others = [request for request in requests if request not in ours]
+        others = [request for request in requests if request not in owned]
         dead = 2**31 - 1
-        rows = [(ours[0], dead, 60), (ours[1], os.getppid(), 60), (others[0], dead, 60)]
-        for number, (data, process, left) in enumerate([*rows, (ours[2], dead, -1)]):
+        rows = [(owned[0], dead, 60), (owned[1], os.getppid(), 60), (others[0], dead, 60)]
+        for number, (data, process, left) in enumerate([*rows, (owned[2], dead, -1)]):
             row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
             assert request_store._write(b"%016d" % number, row.to_binding())
         recovery = StoredRequestRecovery(child, core, request_store)
@@ -574,7 +583,7 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         recovery.resume_orphaned_requests()
         harness.worker.loop.send_outbox()
         (response,) = (parse(harness.phone.recv(4_096)),)
-        assert (response.status, response.call_id) == (200, parse(ours[0]).call_id)
+        assert (response.status, response.call_id) == (200, parse(owned[0]).call_id)
         with pytest.raises(BlockingIOError):
             harness.phone.recv(4_096)
         recovery.last_expiry_sweep_at = core.worker.now
@@ -811,13 +820,13 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
         assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
         assert second.loop.dispatcher.owns_call_id(b"any")
         assert [
-            each.old_listener_id_by_current_id for each in second.lifecycle.draining_workers
+            worker.old_listener_id_by_current_id for worker in second.lifecycle.draining_workers
         ] == [
             (0, 1),
             (1, 0),
         ]
-        one, other = (each.fd for each in harness.worker.loop.sockets)
-        both = [(each.fd, each.listener) for each in wrap_datagram_sockets([[], [one, other]])]
+        one, other = (sock.fd for sock in harness.worker.loop.sockets)
+        both = [(sock.fd, sock.listener) for sock in wrap_datagram_sockets([[], [one, other]])]
         assert both == [(one, 1), (other, 1)], "as after a reduction of the worker count"
 
 

@@ -90,7 +90,7 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert harness.worker_table.phase(0) is WorkerPhase.SERVING
     assert harness.worker_table.acknowledged_version(0) == harness.worker_table.version
     assert harness.worker_table.socket_drop_baseline(0) == 0, "for who comes here after a kill"
-    assert [each.status for each in harness.send()] == [200]
+    assert [response.status for response in harness.send()] == [200]
     assert harness.count(ids.RECEIVED_DATAGRAMS) == 1
     harness.send()
     assert harness.worker.loop.queue_delay_ns > 0, "in the kernel, until it was read"
@@ -124,8 +124,8 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     worker.loop.poller.epoll = worker.poller
     harness.worker_table.set_command(0, WorkerCommand.SERVE)
     assert worker.serve() == 0
-    bells = dict.fromkeys((child.stop_fd, child.supervisor_liveness_fd), select.EPOLLIN)
-    assert watched == bells | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
+    eventfds = dict.fromkeys((child.stop_fd, child.supervisor_liveness_fd), select.EPOLLIN)
+    assert watched == eventfds | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
     assert received == [(server, True, False), (server, False, True)]
     assert (serves[0], serves[-1]) == (True, not is_commanded)
     assert beats or not is_commanded, "each look at its orders is a sign of life"
@@ -215,7 +215,7 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
         for _ in range(2):  # tries
             for fd, events in [] if results else worker.poller.poll(20):
                 worker.on_socket_event(fd, events)
-        assert [each.failure_reason for each in results] == ["DNS timeout"]
+        assert [result.failure_reason for result in results] == ["DNS timeout"]
         assert worker.poller.poll(0) == []
 
 
@@ -236,8 +236,8 @@ def test_worker_has_handler_for_every_internal_message(harness):
         "RELOAD_CACHED_TABLE",
         "APPLY_AND_CONFIRM_CACHED_TABLES",
     }
-    unheard = {each.name for each in InternalMessage if each not in internal_messages}
-    assert unheard == to_others | by_databases | {"REQUEST_UNSENT", "HTTP_RESULT", "ANYCAST_COPY"}
+    unhandled = {kind.name for kind in InternalMessage if kind not in internal_messages}
+    assert unhandled == to_others | by_databases | {"REQUEST_UNSENT", "HTTP_RESULT", "ANYCAST_COPY"}
 
 
 def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
@@ -252,7 +252,7 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), worker_address, phone)
     assert call.edit_record(partial(mark_for_termination, now=0))
     worker.internal_message_handlers[InternalMessage.DIALOG_DUE](call.key)
-    assert "BYE" in {each.method for each in harness.send()}
+    assert "BYE" in {message.method for message in harness.send()}
     assert worker.dialog_tracker.subscriptions.table is harness.child.tables.subscriptions
 
 
@@ -326,9 +326,9 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
 
 def test_sleeping_processes_are_woken_for_their_work(harness):
     """Another worker is woken for its calls, and a change ring reader for each registration."""
-    tables, bells = harness.child.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
-    harness.child.inbox_eventfds[1] = bells[1]
-    harness.child.change_ring_reader_waker.eventfds.append(bells[0])
+    tables, eventfds = harness.child.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
+    harness.child.inbox_eventfds[1] = eventfds[1]
+    harness.child.change_ring_reader_waker.eventfds.append(eventfds[0])
     harness.command(WorkerCommand.SERVE)
     assert tables.inbox(1).request_wakeup()
     assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
@@ -336,8 +336,8 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
         n for n in range(99) if tables.shards.owning_worker(hash_call_id(b"%d" % n)) == 1
     )
     assert harness.send(BYE.replace(b"of-before", b"%d" % other_call)) == []
-    assert [each.status for each in harness.send()] == [200]
-    assert [os.eventfd_read(eventfd) for eventfd in bells] == [1, 1]
+    assert [response.status for response in harness.send()] == [200]
+    assert [os.eventfd_read(eventfd) for eventfd in eventfds] == [1, 1]
     assert len(tables.inbox(1).pop_batch(9)) == 1
     worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % other_call)
     assert not worker.features[PolicyServices].owns_call_id(b"%d" % other_call)
@@ -345,7 +345,7 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
         "what needs state after all"
     )
     assert len(tables.inbox(1).pop_batch(9)) == 1
-    for eventfd in bells:
+    for eventfd in eventfds:
         os.close(eventfd)
 
 
@@ -366,7 +366,7 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
     commit = child.prepare_reload(child)
     assert granted() <= 90, "not before all processes are ready"
     commit()
-    assert [each.status for each in harness.send()] == [499]
+    assert [response.status for response in harness.send()] == [499]
 
 
 def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp_path):
@@ -444,7 +444,7 @@ def test_closing_worker_rejects_requests_on_both_listeners(child):
 def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_listeners, statuses):
     harness.command(WorkerCommand.SERVE)
     assert harness.command(WorkerCommand.DRAIN, retained_listeners)
-    assert [each.status for each in harness.send()] == statuses
+    assert [response.status for response in harness.send()] == statuses
     assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
     layer, request = harness.worker.transaction_layer, BYE.replace(b"of-before", b"of-now")
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
@@ -484,7 +484,8 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
     ), "its ACK"
     shards = harness.child.tables.shards
     calls = {
-        shards.owning_worker(hash_call_id(each)): each for each in (b"%d" % n for n in range(99))
+        shards.owning_worker(hash_call_id(call_id)): call_id
+        for call_id in (b"%d" % n for n in range(99))
     }
     shards.distribute_shards([1])
     keeping = loop.draining_call_id_publisher
@@ -502,12 +503,12 @@ def test_draining_worker_keeps_only_the_removed_listener(child, left):
             harness.command(order, 1 << left)
             for listener in (left, 1 - left):
                 harness.phone.connect(("127.0.0.1", child.listeners[listener].port))
-                results.append([each.status for each in harness.send()])
+                results.append([response.status for response in harness.send()])
         assert results == [[200], [200], [503], []]
         phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
         request = build_register("back", phone.port, domain="example.com")
         harness.worker.loop.inbox.push(1 - left, phone.sockaddr, 0, request)
-        assert [each.status for each in harness.send()] == [200]
+        assert [response.status for response in harness.send()] == [200]
 
 
 def test_worker_answers_datagram_on_neighbours_socket(harness):
@@ -540,7 +541,7 @@ def test_draining_call_is_passed_to_predecessor(child):
         harness = Harness(child, open)
         harness.command(WorkerCommand.SERVE)
         assert harness.send(BYE) == []
-        assert [(each[0], each[3]) for each in tables.inbox(1).pop_batch(9)] == [(4, BYE)]
+        assert [(entry[0], entry[3]) for entry in tables.inbox(1).pop_batch(9)] == [(4, BYE)]
         assert os.eventfd_read(eventfd) == 1
 
 
@@ -576,7 +577,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, transport, udp_byt
             )
         worker.loop.send_outbox()
         byes = measures.SENT_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE")
-        assert [worker.loop.counters.get(each) for each in (byes, ids.SEND_ERRORS)] == [2, 2]
+        assert [worker.loop.counters.get(counter) for counter in (byes, ids.SEND_ERRORS)] == [2, 2]
     child.stream_tables.stop_listening()
 
 
@@ -612,7 +613,7 @@ def test_replacement_worker_counts_drops_since_crash(harness):
 )
 def test_worker_started_during_shutdown_rejects_or_reads_nothing(harness, order, reads):
     harness.command(order)
-    assert [each.status for each in harness.send()] == [503] * reads
+    assert [response.status for response in harness.send()] == [503] * reads
 
 
 def test_draining_worker_rejects_only_on_removed_listeners(harness):
