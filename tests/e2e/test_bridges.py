@@ -145,12 +145,12 @@ CONNECT_STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("party_name", "when", "request"), CONNECT_STEPS)
-def test_trigger_scenario_connects_two_parties(sipherd, phones, party_name, when, request):
+@pytest.mark.parametrize(("party_name", "when", "trigger"), CONNECT_STEPS)
+def test_trigger_scenario_connects_two_parties(sipherd, phones, party_name, when, trigger):
     """The parties are connected even if all workers are killed at any one step."""
-    ann, _, carl = phones(f"-start-{CONNECT_STEPS.index((party_name, when, request))}")
+    ann, _, carl = phones(f"-start-{CONNECT_STEPS.index((party_name, when, trigger))}")
     crash = (
-        WorkerCrash(sipherd, ann if party_name == "ann" else carl, when, request) if when else None
+        WorkerCrash(sipherd, ann if party_name == "ann" else carl, when, trigger) if when else None
     )
     connect(sipherd, ann, carl)
     invite = carl.expect("INVITE", "m=audio")  # with Ann's SDP
@@ -182,14 +182,14 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("party_name", "when", "request"), STEPS)
+@pytest.mark.parametrize(("party_name", "when", "trigger"), STEPS)
 def test_bridging_survives_worker_crash_at_each_step(
-    sipherd, phones_in_call, party_name, when, request
+    sipherd, phones_in_call, party_name, when, trigger
 ):
     """All workers are killed at the given step."""
-    parties, dialog = phones_in_call(f"-{STEPS.index((party_name, when, request))}")
+    parties, dialog = phones_in_call(f"-{STEPS.index((party_name, when, trigger))}")
     ann, bob, carl = parties
-    crash = WorkerCrash(sipherd, parties[["ann", "bob", "c"].index(party_name)], when, request)
+    crash = WorkerCrash(sipherd, parties[["ann", "bob", "c"].index(party_name)], when, trigger)
     bridge(sipherd, dialog.call_id, f"sip:{carl.user}@example.com")
     carl.expect("INVITE", "m=audio")
     carl.expect("ACK")

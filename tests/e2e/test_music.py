@@ -146,15 +146,15 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("party_name", "when", "request"), STEPS)
+@pytest.mark.parametrize(("party_name", "when", "trigger"), STEPS)
 def test_music_on_hold_survives_worker_crash_at_each_step(
-    sipherd, party, party_name, when, request
+    sipherd, party, party_name, when, trigger
 ):
     """All workers are killed at one step of a transfer by REFER or by command.
 
     With a command the transferee makes the SDP offer; with REFER the media server does.
     """
-    number = STEPS.index((party_name, when, request))  # separate phones for each case
+    number = STEPS.index((party_name, when, trigger))  # separate phones for each case
     parties = {name: party(f"{name}-{number}") for name in ("caller", "bob", "carol", "server")}
     caller, bob, carol, media = parties.values()
     for phone in (bob, carol):
@@ -162,7 +162,7 @@ def test_music_on_hold_survives_worker_crash_at_each_step(
     caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
     # otherwise the transfer completes before the music starts
     carol.before_response_callback = lambda packet: media.expect("INVITE")
-    crash = WorkerCrash(sipherd, parties[party_name], when, request)
+    crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
     target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"
     if number % 2:
         bob.refer(bob_dialog, target, f"Music: {music}\r\n")
@@ -178,10 +178,10 @@ def test_music_on_hold_survives_worker_crash_at_each_step(
 
 
 @pytest.mark.parametrize(
-    ("party_name", "when", "request"),
+    ("party_name", "when", "trigger"),
     [("bob", "before", "INVITE"), ("bob", "after", "INVITE"), ("caller", "after", "INVITE")],
 )
-def test_caller_is_connected_after_announcement(sipherd, party, party_name, when, request):
+def test_caller_is_connected_after_announcement(sipherd, party, party_name, when, trigger):
     """The caller is connected even if all workers are killed at any one step."""
     names = ("caller", "bob", "media")
     parties = {name: party(f"{name}-{party_name}-{when}") for name in names}
@@ -190,7 +190,7 @@ def test_caller_is_connected_after_announcement(sipherd, party, party_name, when
         phone.register()
     caller_dialog = caller.call(f"sip:after-{bob.user}+{media.user}@example.com")
     media.expect("ACK")
-    crash = WorkerCrash(sipherd, parties[party_name], when, request)
+    crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
     assert media.await_response(media.send_request("BYE", media.incoming_dialog())).status == 200
     caller.expect("ACK")
     crash.wait()

@@ -120,13 +120,13 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("stage", "party_name", "when", "request"), STEPS)
+@pytest.mark.parametrize(("stage", "party_name", "when", "trigger"), STEPS)
 def test_park_and_retrieve_survive_worker_crash_at_each_step(
-    sipherd, party, stage, party_name, when, request
+    sipherd, party, stage, party_name, when, trigger
 ):
     """All workers are killed at the given step."""
     number = STEPS.index(
-        (stage, party_name, when, request)
+        (stage, party_name, when, trigger)
     )  # separate phones and slot for each case
     slot = f"70{number}"
     parties = {name: party(f"{name}-p{number}") for name in ("caller", "bob", "carol")}
@@ -135,7 +135,7 @@ def test_park_and_retrieve_survive_worker_crash_at_each_step(
         phone.register()
     caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
     if stage == "parked":
-        crash = WorkerCrash(sipherd, parties[party_name], when, request)
+        crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
     bob.refer(bob_dialog, f"{slot}@example.com")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     bob.expect("BYE")
@@ -143,7 +143,7 @@ def test_park_and_retrieve_survive_worker_crash_at_each_step(
     if stage != "told":
         carol.sdp = OTHER_SDP
     if stage != "parked":
-        crash = WorkerCrash(sipherd, parties[party_name], when, request)
+        crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
     carol_dialog = carol.call(f"sip:{slot}@example.com")
     caller.wait_until_bridged(caller_dialog, carol)
     crash.wait()

@@ -83,25 +83,25 @@ STEPS = [
 ]
 
 
-@pytest.mark.parametrize(("party_name", "when", "request"), STEPS)
-def test_transfer_survives_worker_crash_at_each_step(sipherd, party, party_name, when, request):
+@pytest.mark.parametrize(("party_name", "when", "trigger"), STEPS)
+def test_transfer_survives_worker_crash_at_each_step(sipherd, party, party_name, when, trigger):
     """All workers are killed at the given step of a transfer."""
-    number = STEPS.index((party_name, when, request))  # separate phones for each case
+    number = STEPS.index((party_name, when, trigger))  # separate phones for each case
     parties = {name: party(f"{name}{number}") for name in ("caller", "bob", "carol")}
     caller, bob, carol = parties.values()
     for phone in (bob, carol):
         phone.register()
     caller_dialog, bob_dialog = caller.establish_call_with_party(bob)
-    if request == NEW_PORT_REINVITE:
+    if trigger == NEW_PORT_REINVITE:
         caller.sdp = re.sub(r"m=audio \d+ ", NEW_PORT_REINVITE.partition(" ")[2], caller.sdp)
-    crash = WorkerCrash(sipherd, parties[party_name], when, request)
+    crash = WorkerCrash(sipherd, parties[party_name], when, trigger)
     bob.refer(bob_dialog, f"{carol.user}@example.com")
     carol.expect("INVITE", "m=audio")
     carol.expect("ACK")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     bob.expect("BYE")
     crash.wait()
-    assert len(carol.received_requests("INVITE")) == 1 + (request == NEW_PORT_REINVITE)
+    assert len(carol.received_requests("INVITE")) == 1 + (trigger == NEW_PORT_REINVITE)
     caller.wait_until_bridged(caller_dialog, carol)
     carol.hang_up(carol.incoming_dialog(), caller)
 

@@ -13,9 +13,9 @@ from loadtests.phones.wire import Packet
 class WorkerCrash:
     """Kills all workers when a party receives a request such as "INVITE" or "NOTIFY 200 OK"."""
 
-    def __init__(self, server: Sipherd, party: Party, when: str, request: str) -> None:
+    def __init__(self, server: Sipherd, party: Party, when: str, trigger: str) -> None:
         self.server = server
-        self.method, _, self.text = request.partition(" ")
+        self.method, _, self.text = trigger.partition(" ")
         self.killed: list[int] = []
         setattr(party, f"{when}_response_callback", self.on_request)
 
