@@ -93,7 +93,7 @@ def test_unusual_http_requests_get_proper_status(make):
         assert script.recv(100).startswith(b"HTTP/1.1 202 ")
 
 
-def basic_auth_header(password: str) -> dict[str, str]:
+def basic_auth(password: str) -> dict[str, str]:
     return {"Authorization": "Basic " + base64.b64encode(f"noc:{password}".encode()).decode()}
 
 
@@ -102,7 +102,7 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
 
     def begin(source: str, password: str) -> socket.socket:
         client = socket.create_connection(("127.0.0.1", control.port), WAIT_TIMEOUT_S, (source, 0))
-        head = f"GET / HTTP/1.1\r\nAuthorization: {basic_auth_header(password)['Authorization']}\r\n\r\n"
+        head = f"GET / HTTP/1.1\r\nAuthorization: {basic_auth(password)['Authorization']}\r\n\r\n"
         client.sendall(head.encode())
         return client
 

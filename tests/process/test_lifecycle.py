@@ -318,7 +318,7 @@ def test_spinning_worker_dumps_its_stack(make_server):
         client.send(b"hang")
         assert ask_pid(client) != victim
     assert "process hangs" in server.log
-    assert "in obey" in server.log  # faulthandler's dump
+    assert "in run_command" in server.log  # faulthandler's dump
 
 
 def test_resumed_supervisor_does_not_report_hangs(make_server):

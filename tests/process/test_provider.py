@@ -115,10 +115,7 @@ def test_following_provider_guide_yields_working_calls(
     (block,) = re.findall(r"^```toml\n(\[cluster\].*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
     swaps = {"2 =": "1 =", "2.10:": "2.11:", "2.11:": "2.10:"}
     swapped = re.sub(r"2 =|2\.1[01]:", lambda match: swaps[match[0]], block)
-    for machine, text, key in (
-        (first, block, keys[1]),
-        (second, swapped, keys[0]),
-    ):
+    for machine, text, key in ((first, block, keys[1]), (second, swapped, keys[0])):
         line = re.search(r"^peer_keys = .*", key, re.MULTILINE)
         assert line, key
         with (machine.cwd / "sipherd.toml").open("a") as file:

@@ -26,12 +26,12 @@ def cdr(number: int, code: int, end: int, **more: object) -> dict[str, object]:
 
 def test_superseding_cdr_replaces_the_row(engine: Engine, rows: Rows, tmp_path: Path) -> None:
     def write(node: int, *cdrs: dict[str, object]) -> tuple[list[object], list[object]]:
-        child, cdr_file = Mock(), tmp_path / f"node{node}"
-        child.config.node.id, child.config.dialog.cdr_file = node, cdr_file
+        context, cdr_file = Mock(), tmp_path / f"node{node}"
+        context.config.node.id, context.config.dialog.cdr_file = node, cdr_file
         with cdr_file.open("ab") as file:
             file.writelines(orjson.dumps(each) + b"\n" for each in cdrs)
         with engine.begin() as connection:
-            assert CdrTableWriter(child, [])._copy_cdr_batch_to_tables(
+            assert CdrTableWriter(context, [])._copy_cdr_batch_to_tables(
                 CdrFileReader(cdr_file), connection
             )
         return (

@@ -33,11 +33,11 @@ FAILED = QueryStatus.FAILED
 
 def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
     slots = ProcessTable.create(None, 1, METRIC_COLUMN_COUNT)
-    child: Any = SimpleNamespace(
+    context: Any = SimpleNamespace(
         log=RecordingLog(), process_row=0, tables=SimpleNamespace(process_table=slots)
     )
     handler: Any = None
-    return PolicySqlPool(child, [reader.database for reader in readers], handler)
+    return PolicySqlPool(context, [reader.database for reader in readers], handler)
 
 
 @pytest.fixture

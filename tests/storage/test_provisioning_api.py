@@ -90,7 +90,7 @@ def rule(*names: str, **more: object) -> dict[str, object]:
 
 
 BOB = {"id": "bob@example.com", "password": SECRET}
-MANY_USERS = [f"user{number}@example.com" for number in range(1_001)]
+MANY = [f"user{number}@example.com" for number in range(1_001)]
 
 
 # fmt: off
@@ -111,8 +111,8 @@ BAD_REQUESTS = [
     ("PUT", f"aliases/1@{'a' * 65}", {"user": "alice@example.com"}, 422, "alias"),
     ("PATCH", "users", {"put": [BOB, {"id": "carol@example.com"}]}, 422, "put[1].password"),
     ("PATCH", "users", {"put": [BOB], "delete": ["bob@EXAMPLE.com"]}, 422, "delete[0]"),
-    pytest.param("PATCH", "users", {"delete": MANY_USERS}, 422, "delete", id="long list"),
-    pytest.param("PATCH", "users", {"put": [BOB], "delete": MANY_USERS[1:]}, 422, "body", id="in total"),
+    pytest.param("PATCH", "users", {"delete": MANY}, 422, "delete", id="long list"),
+    pytest.param("PATCH", "users", {"put": [BOB], "delete": MANY[1:]}, 422, "body", id="in total"),
     ("PUT", "aliases/100@example.com", {"user": "nobody@example.com"}, 409, "user"),
     ("PUT", "addresses/1", {"addresses": [{"ip": "192.0.2.300"}]}, 422, "addresses[0].ip"),
     ("PUT", "addresses/1", {"addresses": [{"ip": "192.0.2.0/33"}]}, 422, "addresses[0].ip"),

@@ -14,7 +14,7 @@ import pytest
 from proxy.core import proxy_core
 from tests.support.features.digest_auth import AuthWorld
 from tests.support.workers.changed_settings import IDLE_LOOP
-from tests.support.workers.child_fixtures import child, lines, log  # noqa: F401 - fixtures
+from tests.support.workers.child_fixtures import context, lines, log  # noqa: F401 - fixtures
 from tests.support.workers.reload_supervisor import NEW, NEW_CODE
 from tests.support.workers.reload_supervisor import World as Supervisor
 from workers.runtime.child import ChildProcessContext
@@ -50,14 +50,14 @@ def config(tmp_path: Path) -> Config:
     )
 
 
-def registers(child: ChildProcessContext) -> None:  # noqa: F811
+def registers(context: ChildProcessContext) -> None:  # noqa: F811
     kit = PolicyKit(ROOT / "conf/routing.py", users={"alice": "x"})
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
     (response,) = kit.request("REGISTER", ALICE, caller=ALICE, password="x", headers=contact)
     assert response.line == "200 OK"
 
 
-def calls(child: ChildProcessContext) -> None:  # noqa: F811
+def calls(context: ChildProcessContext) -> None:  # noqa: F811
     kit = PolicyKit(ROOT / "conf/routing.py", profiles=[])
     kit.register(ALICE, "sip:alice@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", ALICE, caller="sip:bob@example.com")
@@ -66,7 +66,7 @@ def calls(child: ChildProcessContext) -> None:  # noqa: F811
     assert bye.line.startswith("BYE")
 
 
-def reloads(child: ChildProcessContext) -> None:  # noqa: F811
+def reloads(context: ChildProcessContext) -> None:  # noqa: F811
     supervisor = Supervisor()
     supervisor.request_reload(ConfigRevision(NEW, NEW_CODE))
     for _ in range(2):
@@ -74,26 +74,26 @@ def reloads(child: ChildProcessContext) -> None:  # noqa: F811
             process.poll()
         supervisor.tick()
     assert supervisor.config == NEW
-    directory = child.config.node.runtime_dir / "worker"
+    directory = context.config.node.runtime_dir / "worker"
     directory.mkdir()
     node = AuthWorld(directory)
-    child.listeners = node.listeners
-    WorkerConfigRevision(child, node.script).apply(node.worker, IDLE_LOOP)
+    context.listeners = node.listeners
+    WorkerConfigRevision(context, node.script).apply(node.worker, IDLE_LOOP)
 
 
-def reads_a_row(child: ChildProcessContext) -> None:  # noqa: F811
-    (url,) = child.config.storage.urls
+def reads_a_row(context: ChildProcessContext) -> None:  # noqa: F811
+    (url,) = context.config.storage.urls
     create_tables(url)
     row = "INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.50')"
     run_in_db_transaction(url, lambda connection: [str(connection.exec_driver_sql(row).rowcount)])
-    tables = GatewayTableLoader(child, [Database(url, child.log)])
+    tables = GatewayTableLoader(context, [Database(url, context.log)])
     tables.request_load(None)  # type: ignore[arg-type]
     tables.start_load_if_due(0.0)
     assert tables._thread is not None
     tables._thread.join()
-    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
-    assert source.reload_if_changed(child.config.gateways)
-    assert "carriers:1" in build_gateways(source, child.tables.gateways).sets
+    source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
+    assert source.reload_if_changed(context.config.gateways)
+    assert "carriers:1" in build_gateways(source, context.tables.gateways).sets
 
 
 ALICE = "sip:alice@example.com"
@@ -110,7 +110,7 @@ def test_every_documented_code_path_has_a_scenario():
 
 
 @pytest.mark.parametrize("title", SCENARIOS)
-def test_documented_functions_are_called_in_order(title, child):  # noqa: F811
+def test_documented_functions_are_called_in_order(title, context):  # noqa: F811
     steps = STEP.findall(CODE_PATHS.partition(f"### {title}\n")[2].partition("\n### ")[0])
     assert len(steps) >= 5
     left = list(steps)
@@ -125,7 +125,7 @@ def test_documented_functions_are_called_in_order(title, child):  # noqa: F811
     threading.setprofile(follow)
     sys.setprofile(follow)
     try:
-        SCENARIOS[title](child)
+        SCENARIOS[title](context)
     finally:
         sys.setprofile(None)
         threading.setprofile(None)

@@ -208,14 +208,14 @@ class SimulatedNode:
         self.tables.process_table.claim_row(
             ROWS[role], self.pids[role], role, int(self._machine.time())
         )
-        child = self._create_context(role)
+        context = self._create_context(role)
         if role == TIMEKEEPER:
-            self._processes[role] = child, timekeeper.run(child)
+            self._processes[role] = context, timekeeper.run(context)
         elif role == CLUSTERER:
             self.frames.clear()
-            self._processes[role] = ClustererProcess(child)
+            self._processes[role] = ClustererProcess(context)
         else:
-            self._processes[role] = self._start_worker(child)
+            self._processes[role] = self._start_worker(context)
         self._wake(role, WAKE_UP_S)
 
     def kill_process(self, role: str) -> None:
@@ -273,25 +273,25 @@ class SimulatedNode:
             policy_bytecode=self._policy,
         )
 
-    def _start_worker(self, child: ChildProcessContext) -> UdpWorker:
+    def _start_worker(self, context: ChildProcessContext) -> UdpWorker:
         def on_wait(*_: object) -> bool:
-            self._answer_queries(child)
+            self._answer_queries(context)
             return True
 
         def on_sleep() -> float:
             raise _Started
 
-        assert child.tables.worker_table.get_command(child.index) is WorkerCommand.SERVE
-        worker: Any = UdpWorker(child)
+        assert context.tables.worker_table.get_command(context.index) is WorkerCommand.SERVE
+        worker: Any = UdpWorker(context)
         worker.lifecycle.wait_for_supervisor, worker.max_sleep_s = on_wait, on_sleep
         with suppress(_Started):
             worker.serve()
         worker.poller.close()
         return worker  # type: ignore[no-any-return]
 
-    def _answer_queries(self, child: ChildProcessContext) -> None:
+    def _answer_queries(self, context: ChildProcessContext) -> None:
         """Act as the storage process of a database in which every user exists."""
-        for *_, message in child.tables.storage_queries.pop_batch(100):
+        for *_, message in context.tables.storage_queries.pop_batch(100):
             query, rows = queries.decode_storage_query(message), []
             if query.kind == queries.QueryKind.SUBSCRIBER:
                 user = query.fields[0] or b""
@@ -302,7 +302,9 @@ class SimulatedNode:
             part = queries.encode_result_part(
                 queries.QueryResultPart(query.query_id, 0, False, rows)
             )
-            send_internal_message(child, query.sender_worker, InternalMessage.STORAGE_RESULT, part)
+            send_internal_message(
+                context, query.sender_worker, InternalMessage.STORAGE_RESULT, part
+            )
 
     def _wake(self, role: str, delay_s: float) -> None:
         time = self._machine.scheduler.now + delay_s

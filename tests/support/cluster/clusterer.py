@@ -45,8 +45,8 @@ def config(config: Config) -> Config:
 class Clusterer:
     """Clusterer of node 7, which is in two clusters: both contain node 2, one also node 3."""
 
-    def __init__(self, child: Any) -> None:
-        self.child = child
+    def __init__(self, context: Any) -> None:
+        self.context = context
         self.peers: list[set[int]] = []
         self.rejected_addresses: list[str] = []
         self.bus: Any = SimpleNamespace(
@@ -55,15 +55,15 @@ class Clusterer:
             drain_rejected_addresses=lambda: self.rejected_addresses,
             drain_peers_rejecting_our_auth=list,
         )
-        state = saved_state.load_saved_state(child, WALL)
-        self.topology = ClusterTopology(child, self.bus, state, lambda: None)
+        state = saved_state.load_saved_state(context, WALL)
+        self.topology = ClusterTopology(context, self.bus, state, lambda: None)
         self.provisioning_relay = message_relays.ProvisioningSyncRelay(self.topology)
         self.history_event_relay = message_relays.HistoryEventRelay(self.topology)
         self.activated: list[tuple[Any, str]] = []
         self.commands = ClusterCommandExecutor(
             self.topology, lambda *tag: self.activated.append(tag), lambda: None
         )
-        self.topology.set_nodes(configured_nodes(child.config))
+        self.topology.set_nodes(configured_nodes(context.config))
         self.commands.replay_saved_commands()
 
     def set_reachable(self, *nodes: int, next_hop: int = 0) -> None:

@@ -60,5 +60,7 @@ def describe_frame(frame: Frame) -> str:
             return name + " idle" * (frame.body == b"\1")
         case FrameKind.QUOTA_ASSIGNMENT:
             assignments = QuotaAssignmentMessage.decode(frame.body).assignments
-            return f"{name} {format_quotas({assignment.gateway_name: assignment.quota for assignment in assignments})}"
+            return (
+                f"{name} {format_quotas({item.gateway_name: item.quota for item in assignments})}"
+            )
     return name

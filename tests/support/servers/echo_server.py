@@ -25,24 +25,24 @@ from workers.udp import process as udp_worker
 HEARTBEAT_MS = 100
 
 
-def echo(child: ChildProcessContext) -> int:
+def echo(context: ChildProcessContext) -> int:
     """Reply to each datagram with this process's PID, or misbehave as it requests."""
-    sock = socket.socket(fileno=child.sockets[0][0])
+    sock = socket.socket(fileno=context.sockets[0][0])
     poll = select.poll()
-    for fd in (sock.fileno(), child.stop_fd, child.supervisor_liveness_fd):
+    for fd in (sock.fileno(), context.stop_fd, context.supervisor_liveness_fd):
         poll.register(fd, select.POLLIN)
     while True:
-        child.heartbeat()
+        context.heartbeat()
         for fd, _ in poll.poll(HEARTBEAT_MS):
             if fd != sock.fileno():
                 sock.detach()
                 return 0
             data, source = sock.recvfrom(2_048)
-            if response := run_command(child, data):
+            if response := run_command(context, data):
                 sock.sendto(response, source)
 
 
-def run_command(child: ChildProcessContext, data: bytes) -> bytes:
+def run_command(context: ChildProcessContext, data: bytes) -> bytes:
     if data == b"crash":
         raise ZeroDivisionError("told to")
     if data == b"segv":
@@ -51,24 +51,24 @@ def run_command(child: ChildProcessContext, data: bytes) -> bytes:
         pass
     if data == b"talk":
         for number in range(5_000):
-            child.log.info(f"talk {number}", text="x" * 500)
+            context.log.info(f"talk {number}", text="x" * 500)
     if data == b"fds":
         return str(len(os.listdir("/proc/self/fd"))).encode()
     return str(os.getpid()).encode()
 
 
-def ignore_stop(child: ChildProcessContext) -> int:
+def ignore_stop(context: ChildProcessContext) -> int:
     """Keep sending heartbeats and ignore the request to stop."""
     while True:
-        child.heartbeat()
+        context.heartbeat()
         select.poll().poll(HEARTBEAT_MS)
 
 
-def fail_at_startup(child: ChildProcessContext) -> int:
+def fail_at_startup(context: ChildProcessContext) -> int:
     raise SipherdError("the policy does not compile.")
 
 
-def crash_at_startup(child: ChildProcessContext) -> int:
+def crash_at_startup(context: ChildProcessContext) -> int:
     os.kill(os.getpid(), signal.SIGKILL)
     return 0
 

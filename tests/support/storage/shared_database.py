@@ -27,9 +27,9 @@ class CutDatabase(Database):
 def rows_in(url: str) -> Connect:
     """Return a connect function for nodes that share the SQL database at `url`."""
 
-    def connect(child: Any) -> tuple[CutDatabase, LocationSqlMirror]:
+    def connect(context: Any) -> tuple[CutDatabase, LocationSqlMirror]:
         database = CutDatabase(url, LOG)
-        return database, LocationSqlMirror(child, database)
+        return database, LocationSqlMirror(context, database)
 
     return connect
 

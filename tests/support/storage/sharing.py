@@ -79,8 +79,10 @@ class Node:
         self.errors: list[tuple[str, dict[str, Any]]] = []
         error_hook = {"error": lambda event, **fields: self.errors.append((event, fields))}
         log = SimpleNamespace(**vars(LOG) | error_hook)
-        child = SimpleNamespace(config=config, tables=tables, log=log, process_row=0, **heartbeats)
-        self.database, self.mirror = self.connect(child)
+        context = SimpleNamespace(
+            config=config, tables=tables, log=log, process_row=0, **heartbeats
+        )
+        self.database, self.mirror = self.connect(context)
         self.database.is_cut = is_cut
 
     def write(self) -> bool:

@@ -85,8 +85,8 @@ class Workers:
             process_table=ProcessTable.create(None, 1, measures.METRIC_COLUMN_COUNT),
         )
         eventfds = [-1] * (count - 1) + [self.eventfd]
-        child = SimpleNamespace(tables=tables, process_row=0, inbox_eventfds=eventfds)
-        self.delivery = WorkerDispatcher(child)
+        context = SimpleNamespace(tables=tables, process_row=0, inbox_eventfds=eventfds)
+        self.delivery = WorkerDispatcher(context)
 
     def drain_inbox(self) -> None:
         for listener, sockaddr, received_ns, data in self.inbox.pop_batch(1_000):

@@ -57,7 +57,7 @@ def log(lines: Lines) -> Iterator[Log]:
 
 
 @pytest.fixture
-def child(config: Config, log: Log) -> Iterator[ChildProcessContext]:
+def context(config: Config, log: Log) -> Iterator[ChildProcessContext]:
     log_levels, reload_state = SharedLogLevels(), SharedConfigReloadState()
     wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
     tables = open_shared_tables(config, log)

@@ -6,11 +6,11 @@ from proxy.registrar.binding import Binding, encode
 from workers.runtime.child import ChildProcessContext
 
 
-def put(child: ChildProcessContext, key: bytes, *expires: int) -> None:
+def put(context: ChildProcessContext, key: bytes, *expires: int) -> None:
     bindings = []
     for number, at in enumerate(expires):
         binding = Binding(b"sip:%d@192.0.2.1" % number)
         binding.expires = at
         bindings.append(binding)
     earliest = min((at for at in expires if at), default=2**40)
-    child.tables.location.commit(key, 0, encode(bindings), earliest, len(bindings))
+    context.tables.location.commit(key, 0, encode(bindings), earliest, len(bindings))

@@ -19,7 +19,7 @@ from workers.udp.process import UdpWorker
 class Harness:
     """UDP worker 1 of two, with a phone socket connected to it."""
 
-    def __init__(self, child: ChildProcessContext, stack: ExitStack, listeners: int = 1) -> None:
+    def __init__(self, context: ChildProcessContext, stack: ExitStack, listeners: int = 1) -> None:
         self.phone, *listening = (
             stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
             for _ in range(1 + listeners)
@@ -28,20 +28,22 @@ class Harness:
             sock.setblocking(False)
             sock.bind(("127.0.0.1", 0))
         self.phone.connect(listening[0].getsockname())
-        child.index, child.process_row, child.lookups_mailbox = (
+        context.index, context.process_row, context.lookups_mailbox = (
             0,
             3,
-            getattr(child, "lookups_mailbox", None),
+            getattr(context, "lookups_mailbox", None),
         )
-        child.sockets, child.next_worker_sockets = [[sock.fileno()] for sock in listening], [[]]
-        child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
-        child.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
-        for fd in (child.stop_fd, child.supervisor_liveness_fd, child.inbox_eventfds[0]):
+        context.sockets, context.next_worker_sockets = [[sock.fileno()] for sock in listening], [[]]
+        context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
+        context.inbox_eventfds[0] = os.eventfd(0, os.EFD_NONBLOCK)
+        for fd in (context.stop_fd, context.supervisor_liveness_fd, context.inbox_eventfds[0]):
             stack.callback(os.close, fd)
-        child.listeners = [Address.parse(b"127.0.0.1", sock.getsockname()[1]) for sock in listening]
-        child.policy_bytecode = compile_script(child.config.routing.script)
-        self.child, self.worker_table = child, child.tables.worker_table
-        self.worker = UdpWorker(child)
+        context.listeners = [
+            Address.parse(b"127.0.0.1", sock.getsockname()[1]) for sock in listening
+        ]
+        context.policy_bytecode = compile_script(context.config.routing.script)
+        self.context, self.worker_table = context, context.tables.worker_table
+        self.worker = UdpWorker(context)
         self.users = 0
 
     def command(self, command: WorkerCommand, retained_listeners: int = 0) -> bool:
@@ -67,8 +69,8 @@ class Harness:
     def statistics(self) -> dict[str, int]:
         """Advance one second and return all non-zero statistics."""
         self.worker.loop.run_timers(self.worker.worker.now + 1.0)
-        totals = self.child.tables.process_table.counter_totals(ids.COUNTER_COUNT)
+        totals = self.context.tables.process_table.counter_totals(ids.COUNTER_COUNT)
         return {name: count for name, count in zip(ids.COUNTER_NAMES, totals, strict=True) if count}
 
     def count(self, column: int) -> int:
-        return self.child.tables.process_table.counter_total(column)
+        return self.context.tables.process_table.counter_total(column)

@@ -37,7 +37,11 @@ def longer_records(body: bytes, at: int) -> bytes:
     at += 4
     for _ in range(count):
         (length,) = struct.unpack_from("<I", body, at)
-        pieces += [struct.pack("<I", length + len(EXTRA_BYTES)), body[at + 4 : at + length], EXTRA_BYTES]
+        pieces += [
+            struct.pack("<I", length + len(EXTRA_BYTES)),
+            body[at + 4 : at + length],
+            EXTRA_BYTES,
+        ]
         at += length
     return b"".join(pieces)
 

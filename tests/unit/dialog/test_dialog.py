@@ -460,10 +460,8 @@ def test_write_blocked_by_busy_lock_is_retried(trackers):
     store.next_commit_retry_at = 0.0
     blocked(lambda: matched.on_bye_response(3, 200))
     assert matched.record().callees[0].caller_cseq == 3
-    assert (matched.record().ended_ms, trackers.members.member_count(b"all\0", 0)) == (
-        WALL_MS + 5,
-        0,
-    )
+    assert matched.record().ended_ms == WALL_MS + 5
+    assert trackers.members.member_count(b"all\0", 0) == 0
     other = trackers.create(2)
     stripe = table.hash_key(other.key) & table.lock_stripe_mask
     dialog = other

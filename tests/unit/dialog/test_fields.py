@@ -52,7 +52,8 @@ def test_tombstone_with_a_length_but_no_data_has_no_fields():
 def test_truncated_list_and_oversized_value_are_rejected():
     with pytest.raises(CorruptRecord):
         read_extension(
-            copy_with_dialog_string(encode(full_record()), layout.EXTENSION_FIELDS_INDEX, b"no"), b"media"
+            copy_with_dialog_string(encode(full_record()), layout.EXTENSION_FIELDS_INDEX, b"no"),
+            b"media",
         )
     with pytest.raises(CorruptRecord):
         copy_with_extension(encode(full_record()), b"media", bytes(0xFFFF))

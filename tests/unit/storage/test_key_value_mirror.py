@@ -52,9 +52,9 @@ def server() -> Server:
 
 @pytest.fixture
 def make_network(server: Server, tmp_path: Path) -> Iterator[MakeNetwork]:
-    def connect(child: Any) -> tuple[MemoryStore, LocationKeyValueMirror]:
+    def connect(context: Any) -> tuple[MemoryStore, LocationKeyValueMirror]:
         store = MemoryStore(server)
-        return store, LocationKeyValueMirror(child, store)
+        return store, LocationKeyValueMirror(context, store)
 
     def make(seed: int = 1, through: bool = True) -> Network:
         return Network(connect, tmp_path, random.Random(seed), through)

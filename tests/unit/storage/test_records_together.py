@@ -23,7 +23,9 @@ def server() -> Server:
 @pytest.fixture
 def node(server, tmp_path) -> Node:
     instance = Node(
-        1, lambda child: (it := MemoryStore(server), LocationKeyValueMirror(child, it)), tmp_path
+        1,
+        lambda context: (it := MemoryStore(server), LocationKeyValueMirror(context, it)),
+        tmp_path,
     )
     assert instance.write()
     return instance

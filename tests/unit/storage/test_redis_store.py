@@ -24,10 +24,8 @@ def document(number: int, ends_at: int = 0) -> LocationDocument:
 def test_more_documents_than_one_batch_are_written_scanned_and_announced(redis_server):  # noqa: F811
     store, url = Store(redis_server.database_url(), LOG), redis_server.database_url()
     assert setup.create_tables(url) == setup.upgrade_tables(url) == []
-    assert (store.probe(), store.connect()) == (
-        "",
-        redis_server.run_admin_command("INFO")["run_id"],
-    )
+    assert store.probe() == ""
+    assert store.connect() == redis_server.run_admin_command("INFO")["run_id"]
     documents = {
         b"u%d" % n: document(n, FAR_EXPIRY * (n == 1))
         for n in range(ENTRIES_PER_REDIS_REQUEST + 200)

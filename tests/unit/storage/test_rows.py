@@ -597,7 +597,7 @@ def test_anything_but_a_plain_refresh_takes_the_slow_path(table, case):
 ONE, TWO = contact_id(AOR, b"sip:1"), contact_id(AOR, b"sip:2")
 
 
-def live_binding(contact: bytes = b"sip:1", version: int = 5, expires: int = 2_000) -> Binding:
+def bound(contact: bytes = b"sip:1", version: int = 5, expires: int = 2_000) -> Binding:
     binding = Binding(contact, b"call", 3)
     binding.version, binding.expires = version, expires
     return binding
@@ -614,19 +614,12 @@ def changes_for(known: KnownDatabaseRows | None, *bindings: Binding) -> RowChang
 
 
 def test_only_changed_bindings_are_written():
-    first = changes_for(None, live_binding(b"sip:1", 5), live_binding(b"sip:2", 9))
+    first = changes_for(None, bound(b"sip:1", 5), bound(b"sip:2", 9))
     assert first is not None
     assert [row["contact"] for row in first.rows_to_write] == ["sip:1", "sip:2"]
     assert first.known_rows_after_write == KnownDatabaseRows((ONE, 5, TWO, 9))
-    assert (
-        changes_for(
-            first.known_rows_after_write, live_binding(b"sip:1", 5), live_binding(b"sip:2", 9)
-        )
-        is None
-    )
-    second = changes_for(
-        first.known_rows_after_write, live_binding(b"sip:1", 8), live_binding(b"sip:2", 9)
-    )
+    assert changes_for(first.known_rows_after_write, bound(b"sip:1", 5), bound(b"sip:2", 9)) is None
+    second = changes_for(first.known_rows_after_write, bound(b"sip:1", 8), bound(b"sip:2", 9))
     assert second is not None
     assert [row["contact"] for row in second.rows_to_write] == ["sip:1"], (
         "written although another binding is newer"
@@ -635,8 +628,8 @@ def test_only_changed_bindings_are_written():
     assert (
         changes_for(
             KnownDatabaseRows((TWO, 9, ONE, 5)),
-            live_binding(b"sip:2", 9),
-            live_binding(b"sip:1", 5),
+            bound(b"sip:2", 9),
+            bound(b"sip:1", 5),
         )
         is None
     )
@@ -648,7 +641,7 @@ def test_only_changed_bindings_are_written():
 )
 def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
     row_changes = compute_row_changes(
-        AOR, None, [live_binding()], str, by_call_id=False, default_domain=default_domain
+        AOR, None, [bound()], str, by_call_id=False, default_domain=default_domain
     )
     assert row_changes is not None
     (row,) = row_changes.rows_to_write
@@ -661,7 +654,7 @@ def test_rows_for_opensips_without_use_domain(default_domain, domain, name):
 
 
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
-    row_changes = compute_row_changes(AOR, None, [live_binding()], str, by_call_id=True)
+    row_changes = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
     assert row_changes is not None
     assert row_changes.known_rows_after_write == KnownDatabaseRows(
         (contact_id(AOR, b"sip:1", b"call"), 5)
@@ -682,7 +675,7 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
     [
         (
             KNOWN,
-            [live_binding(b"sip:2", 9)],
+            [bound(b"sip:2", 9)],
             ([], {ONE: 5}, [], KnownDatabaseRows((TWO, 9))),
         ),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
@@ -722,7 +715,7 @@ REMOVED_ROWS = {ONE: 7, LEGACY_ID: 7}
         # Another flow of the phone still uses this contact.
         (
             KnownDatabaseRows((ONE, 5)),
-            [live_binding(), TOMBSTONE],
+            [bound(), TOMBSTONE],
             ([], {LEGACY_ID: 7}, [TOMBSTONE], KnownDatabaseRows((ONE, 5), 0, 7)),
         ),
     ],
@@ -732,8 +725,8 @@ def test_removed_binding_is_deleted_unless_refreshed_later(known, bindings, expe
 
 
 def test_rows_with_foreign_ids_are_kept_until_they_change():
-    assert changes_for(KnownDatabaseRows((77, 5)), live_binding()) is None
-    changed = changes_for(KnownDatabaseRows((77, 5)), live_binding(version=6))
+    assert changes_for(KnownDatabaseRows((77, 5)), bound()) is None
+    changed = changes_for(KnownDatabaseRows((77, 5)), bound(version=6))
     assert changed is not None
     assert (changed.rows_to_delete, changed.known_rows_after_write) == (
         {77: 5},
@@ -742,7 +735,7 @@ def test_rows_with_foreign_ids_are_kept_until_they_change():
 
 
 def test_row_with_a_future_version_is_replaced():
-    row_changes = changes_for(KnownDatabaseRows((ONE, 99)), live_binding(version=6))
+    row_changes = changes_for(KnownDatabaseRows((ONE, 99)), bound(version=6))
     assert row_changes is not None
     assert (len(row_changes.rows_to_write), row_changes.rows_to_delete) == (1, {ONE: 99})
 
@@ -759,7 +752,7 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
         2,
     )
     again = changes_for(
-        make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), live_binding(b"sip:2", 9)
+        make_known_rows([(TWO, 9)], DIGEST_AFTER_UNCERTAIN_COMMIT), bound(b"sip:2", 9)
     )
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
@@ -769,18 +762,18 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
 # The table's bindings, the rows read, and the merged result (None if unchanged).
 # fmt: off
 MERGED = [
-    ([live_binding(version=6)], [live_binding(version=5)], None),  # the later version wins on either side
-    ([live_binding(version=5)], [live_binding(version=6)], [live_binding(version=6)]),
-    ([], [live_binding()], [live_binding()]),
-    ([live_binding()], [live_binding(b"sip:2")], [live_binding(), live_binding(b"sip:2")]),
-    ([], [live_binding(expires=999)], None),  # expired
-    ([live_binding(expires=5_000)], [live_binding(version=6, expires=999)], [live_binding(version=6, expires=999)]),
-    ([removed(version=5)], [live_binding(version=5)], None),  # a removed binding is not resurrected
+    ([bound(version=6)], [bound(version=5)], None),  # the later version wins on either side
+    ([bound(version=5)], [bound(version=6)], [bound(version=6)]),
+    ([], [bound()], [bound()]),
+    ([bound()], [bound(b"sip:2")], [bound(), bound(b"sip:2")]),
+    ([], [bound(expires=999)], None),  # expired
+    ([bound(expires=5_000)], [bound(version=6, expires=999)], [bound(version=6, expires=999)]),
+    ([removed(version=5)], [bound(version=5)], None),  # a removed binding is not resurrected
     # unless it was registered later
-    ([removed(version=4)], [live_binding(version=5)], [live_binding(version=5)]),
-    ([removed(version=9)], [live_binding(b"sip:2")], [removed(version=9), live_binding(b"sip:2")]),
-    ([removed(b"*", 5)], [live_binding(version=5), live_binding(b"sip:2", 4)], None),
-    ([removed(b"*", 5)], [live_binding(), live_binding(b"sip:2", 6)], [removed(b"*", 5), live_binding(b"sip:2", 6)]),
+    ([removed(version=4)], [bound(version=5)], [bound(version=5)]),
+    ([removed(version=9)], [bound(b"sip:2")], [removed(version=9), bound(b"sip:2")]),
+    ([removed(b"*", 5)], [bound(version=5), bound(b"sip:2", 4)], None),
+    ([removed(b"*", 5)], [bound(), bound(b"sip:2", 6)], [removed(b"*", 5), bound(b"sip:2", 6)]),
 ]
 # fmt: on
 

@@ -15,7 +15,7 @@ import pytest
 
 from loadtests.nodes.servers import wait_for
 from tests.support.workers.child_fixtures import (
-    child,
+    context,
     lines,
     log,
     tokyo,
@@ -24,7 +24,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 
-__all__ = ["child", "lines", "log", "tokyo"]  # fixtures, which pytest finds by name
+__all__ = ["context", "lines", "log", "tokyo"]  # fixtures, which pytest finds by name
 
 SO_TIMESTAMPNS = 35  # asm-generic/socket.h
 
@@ -59,7 +59,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     beats: list[None] = []
     pause = ChildProcessContext.heartbeat_and_yield
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat_and_yield", lambda child: beats.append(pause(child))
+        ChildProcessContext, "heartbeat_and_yield", lambda context: beats.append(pause(context))
     )
     return beats
 

@@ -99,24 +99,22 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, requester
     INVITE.
     """
     flow, with_sdp = Flow(tmp_path), f'headers="{SDP}" body=media'
-    listener_by_phone = {
+    listeners = {
         "alice": "192.0.2.100:5060",
         "bob": "192.0.2.100:5070",
         "carol": "192.0.2.100:5080",
     }
     flow.run(
-        [
-            f"world policy=transfers_for_bob dialogs=99 listeners={','.join(listener_by_phone.values())}"
-        ]
+        [f"world policy=transfers_for_bob dialogs=99 listeners={','.join(listeners.values())}"]
     )
-    for number, name in enumerate(listener_by_phone, 1):
-        flow.run([f"registered {name} 192.0.2.{number}:5060 to={listener_by_phone[name]}"])
+    for number, name in enumerate(listeners, 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[name]}"])
     flow.run(["invite alice bob cseq=4", "reply bob 200", "ack alice"])
     flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
     flow.run([f"reply carol 200 {with_sdp}", "wait 0", f"reply alice 200 {with_sdp}", "wait 0"])
     phone = flow.phones[requester]
     for _ in range(3):
-        assert flow.run([f"dialog {requester} INFO"])[-1].endswith(listener_by_phone[other])
+        assert flow.run([f"dialog {requester} INFO"])[-1].endswith(listeners[other])
         message = parse(phone.history[-1])
         flow.run(["crash", f"reply {other} 200 INFO"])
         response = phone.received[-1]

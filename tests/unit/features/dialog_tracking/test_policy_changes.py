@@ -113,7 +113,11 @@ def test_requests_to_rewritten_contact_are_valid(tmp_path):
     elsewhere = "sip:alice@192.0.2.1:5060"
     call.deliver(call.bob.in_dialog("INFO", cseq="8", uri=elsewhere), call.bob)
     assert call.validities == [Validity.VALID, Validity.VALID, Validity.BAD_TARGET]
-    assert call.fixed == [(BOB_CONTACT, BOB_CONTACT), (ALICE_CONTACT, ALICE_CONTACT), (elsewhere.encode(), ALICE_CONTACT)]
+    assert call.fixed == [
+        (BOB_CONTACT, BOB_CONTACT),
+        (ALICE_CONTACT, ALICE_CONTACT),
+        (elsewhere.encode(), ALICE_CONTACT),
+    ]
 
 
 def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):

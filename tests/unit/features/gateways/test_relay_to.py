@@ -54,7 +54,8 @@ def kit(make_kit: KitFactory) -> PolicyKit:
         """
         result = await request.relay_to("carriers")
         taken = result.gateway.name if result.gateway else "nobody"
-        request.worker.log.debug("result", status=result.status, taken=taken, tried=len(result.tried))
+        tried = len(result.tried)
+        request.worker.log.debug("result", status=result.status, taken=taken, tried=tried)
         """
     )
 

@@ -28,7 +28,9 @@ TO_PREMIUM = f"sip:{PREMIUM}@example.com"
 RELAYING_POLICY = (
     f'{DEFAULT_POLICY}@sipherd.on_in_dialog("REFER")\nasync def f(request):\n    request.relay()\n'
 )
-HIDING_DEFAULT_POLICY = DEFAULT_POLICY.replace("    if not for_us:", "    request.b2bua()\n    if not for_us:")
+HIDING_DEFAULT_POLICY = DEFAULT_POLICY.replace(
+    "    if not for_us:", "    request.b2bua()\n    if not for_us:"
+)
 assert HIDING_DEFAULT_POLICY != DEFAULT_POLICY
 POLICIES = {
     "default": DEFAULT_POLICY,

@@ -54,7 +54,7 @@ def hand_over(before: ReleasedServer, /, **otherwise: Any) -> list[ChildSpec]:
     for fd in chain(*state.fds_to_keep_open().values()):
         os.set_inheritable(fd, True)
     return [
-        ChildSpec(role, lambda child: 0)
+        ChildSpec(role, lambda context: 0)
         for role in {saved_child.role for saved_child in state.children}
     ]
 

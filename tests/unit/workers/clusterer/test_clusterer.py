@@ -84,8 +84,8 @@ __all__ = ["config"]  # fixtures, which pytest finds by name
 
 
 @pytest.fixture
-def clusterer(child: Any) -> Clusterer:
-    return Clusterer(child)
+def clusterer(context: Any) -> Clusterer:
+    return Clusterer(context)
 
 
 @pytest.mark.parametrize(
@@ -106,13 +106,13 @@ def test_rows_are_sent_once_to_each_recipient(to, reachable, recipients, cluster
     assert clusterer.sent(FrameKind.PROVISIONED_ROWS) == [(node, b"rows") for node in recipients]
 
 
-def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
+def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypatch):
     monkeypatch.setattr(message_relays, "MAX_QUEUED_EVENTS", 3)
     events = message_relays.HistoryEventRelay(clusterer.topology)
     clusterer.set_reachable()
     for number in range(5):
         assert events.send(bytes((InternalMessage.HISTORY_EVENT, number)))
-    assert child.tables.process_table.counter_total(EVENTS_LOST) == 2
+    assert context.tables.process_table.counter_total(EVENTS_LOST) == 2
     assert clusterer.sent(FrameKind.HISTORY_EVENT) == []
     clusterer.set_reachable(2, 3)
     events.tick(), events.tick()
@@ -124,11 +124,11 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch
     )
     frame = Frame(FrameKind.HISTORY_EVENT, 1, 2, 7, 5, 1, b"event")
     clusterer.topology.clusters[1].on_frame(encode(frame), 0, WALL)
-    assert child.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
+    assert context.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
 
 
 @pytest.mark.parametrize("steady_ms", [0, WALL])
-def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, child, steady_ms):
+def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, context, steady_ms):
     bodies, cluster = [b"one", b"two"], clusterer.topology.clusters[1]
     beat = ClusterHeartbeat(WALL, 0, 0, 0, True, True, 0, True, (), (), steady_ms)
     for each in clusterer.topology.clusters.values():
@@ -143,7 +143,7 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, chil
     for body in sent:
         torn = b"\x09\0cut" if steady_ms else b""
         cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
-    assert [data for *_, data in child.tables.events.pop_batch(9)] == bodies
+    assert [data for *_, data in context.tables.events.pop_batch(9)] == bodies
 
 
 def test_queued_events_are_paced_to_socket_capacity(clusterer):
@@ -187,7 +187,7 @@ STATISTIC_BY_COUNTER = (  # counters of the bus and of each cluster, as name or 
 )
 
 
-def test_each_counter_is_added_to_its_statistic_once(clusterer, child):
+def test_each_counter_is_added_to_its_statistic_once(clusterer, context):
     report, sums = ClusterStatusReporter(clusterer.topology, {}), Counter[int]()
     of_clusters = [
         (cluster.outbox.counters, STATISTIC_BY_COUNTER[1])
@@ -199,10 +199,10 @@ def test_each_counter_is_added_to_its_statistic_once(clusterer, child):
                 counts[names[0]] += more * number
                 sums[ids.COLUMN_BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
         report.tick(now, WALL)
-        assert {each: child.tables.process_table.counter_total(each) for each in sums} == sums
+        assert {each: context.tables.process_table.counter_total(each) for each in sums} == sums
 
 
-def test_invalid_peer_frames_are_counted(clusterer, child):
+def test_invalid_peer_frames_are_counted(clusterer, context):
     cluster = clusterer.topology.clusters[2]
     cluster.on_frame(b"no frame", 0, WALL)
     for kind, epoch, body in (
@@ -217,7 +217,7 @@ def test_invalid_peer_frames_are_counted(clusterer, child):
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
         *(ids.CLUSTER_HELLOS_REFUSED, ids.CLUSTER_STALE_FRAMES),
     )
-    assert [child.tables.process_table.counter_total(counter) for counter in error_counters] == [
+    assert [context.tables.process_table.counter_total(counter) for counter in error_counters] == [
         1,
         2,
         2,
@@ -238,10 +238,10 @@ def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     assert sum("this node is refused by=3" in line for line in lines) == 2
 
 
-def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, lines):
+def test_oversized_status_is_logged_and_previous_status_kept(clusterer, context, lines):
     for results in ({"1": ""}, {"2": "x" * CLUSTER_STATUS_BYTES}):
         ClusterStatusReporter(clusterer.topology, results).tick(0, WALL + 5)
-        page = orjson.loads(child.tables.cluster_status.read())
+        page = orjson.loads(context.tables.cluster_status.read())
         assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
     assert page["clusters"][0]["tags"] == [{"Tag": "vip", "Cluster": 1, "State": "backup"}]
     assert [node["node_id"] for node in page["clusters"][1]["topology"]["Nodes"]] == [7, 2, 3]
@@ -249,13 +249,13 @@ def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, l
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
-def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, child):
+def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, context):
     options = {"anycast": is_enabled, "provisioned": ("domain",) * is_enabled}
-    settings = child.config.cluster.model_copy(update=options)
-    child.config = child.config.model_copy(update={"cluster": settings})
-    child.change_reader_eventfds = [child.wakeup_fd] * 4
-    child.tables.events = None  # no history is kept
-    cluster = Clusterer(child).topology.clusters[1]
+    settings = context.config.cluster.model_copy(update=options)
+    context.config = context.config.model_copy(update={"cluster": settings})
+    context.change_reader_eventfds = [context.wakeup_fd] * 4
+    context.tables.events = None  # no history is kept
+    cluster = Clusterer(context).topology.clusters[1]
     for kind in (
         FrameKind.ANYCAST_DATAGRAM_COPY,
         FrameKind.PROVISIONED_ROWS,
@@ -265,7 +265,7 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(is_enabled, chi
     assert cluster.outbox.counters["unknown_frames"] == (0 if is_enabled else 2)
     query_ids = [
         decode_storage_query(data).query_id
-        for *_, data in child.tables.storage_queries.pop_batch(9)
+        for *_, data in context.tables.storage_queries.pop_batch(9)
     ]
     assert query_ids == [2] * is_enabled, "the original sender, whichever node relayed them"
 
@@ -293,7 +293,7 @@ def test_invalid_command_changes_nothing(name, arguments, error, clusterer):
     assert clusterer.peers == [{2, 3}]
 
 
-def test_commands_apply_per_cluster_until_overridden(clusterer, child):
+def test_commands_apply_per_cluster_until_overridden(clusterer, context):
     assert clusterer.run_command("set_status", cluster=2, node=2, status=False) == ""
     assert (clusterer.nodes, clusterer.peers[-1]) == ({1: {2}, 2: {3}}, {2, 3})
     assert clusterer.run_command("set_status", cluster=2, node=3, status=False) == ""
@@ -314,15 +314,15 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
         "status": False,
     }
     assert clusterer.run_command("set_cap_status", **pipes) == ""
-    child.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.epoch)
-    successor = Clusterer(child)
+    context.tables.cluster.set_clusterer_start_epoch(clusterer.topology.saved_state.epoch)
+    successor = Clusterer(context)
     assert successor.nodes == clusterer.nodes
     successor.commands.clear_node_removals()
     left = [name for name, _ in successor.topology.saved_state.persistent_commands]
     assert left == [*["set_status"] * 4, "set_cap_status"]
-    assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "a cleared removal is not applied again"
-    child.tables.cluster.set_clusterer_start_epoch(0)
-    assert Clusterer(child).nodes == {1: {2}, 2: {2, 3}}, (
+    assert Clusterer(context).nodes == {1: {2}, 2: {2}}, "a cleared removal is not applied again"
+    context.tables.cluster.set_clusterer_start_epoch(0)
+    assert Clusterer(context).nodes == {1: {2}, 2: {2, 3}}, (
         "a newly started server ignores the saved commands"
     )
 
@@ -334,7 +334,7 @@ def test_a_tag_becomes_active_in_its_cluster(clusterer, tag):
 
 
 @pytest.mark.parametrize("is_later", [False, True])
-def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child, is_later):
+def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, context, is_later):
     one = clusterer.topology.clusters[1]
     if is_later:  # some tables were added after the first version
         one.settings = replace(one.settings, tables=(), optional_tables=one.settings.tables)
@@ -358,7 +358,7 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     assert clusterer.run_command("synchronize", table=LOCATION) == ""
     assert (receiver.state, receiver.next_resync_at) == (LinkState.CATCHING_UP, 77)
     ClusterStatusReporter(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
-    commands = CommandRegistry(child)
+    commands = CommandRegistry(context)
     more = {"db_id": -1, "description": "none", "sip_addr": "none"}
     two, three = (
         {"node_id": node, "url": f"tcp://127.0.0.{node}:5555", **more, **state}
@@ -417,22 +417,22 @@ def test_command_results_are_limited_to_status_page_size(clusterer):
     ]
 
 
-def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
-    (child.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
-    first = saved_state.load_saved_state(child, WALL)
+def test_epoch_increases_despite_clock_rollback_or_lost_file(context):
+    (context.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
+    first = saved_state.load_saved_state(context, WALL)
     assert first.epoch == WALL
-    second = saved_state.load_saved_state(child, 5)
+    second = saved_state.load_saved_state(context, 5)
     assert second.epoch == WALL + 1
     assert second.file.stat().st_mode & 0o007 == 0
     second.file.unlink()
-    child.tables.cluster.set_clusterer_start_epoch(second.epoch)
-    third = saved_state.load_saved_state(child, 5)
+    context.tables.cluster.set_clusterer_start_epoch(second.epoch)
+    third = saved_state.load_saved_state(context, 5)
     assert third.epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
     more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
     for damaged in (b"[1]", nonsense % saved_state.MAX_START_EPOCH, more):
         third.file.write_bytes(damaged)
-        state = saved_state.load_saved_state(child, WALL + 9)
+        state = saved_state.load_saved_state(context, WALL + 9)
         assert (state.epoch, state.node_rows, state.synced_clusters, state.persistent_commands) == (
             WALL + 9,
             None,
@@ -442,8 +442,8 @@ def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
         assert not state.reachable_peers
 
 
-def test_state_file_write_failure_is_logged_once(child, lines):
-    memory = saved_state.load_saved_state(child, WALL)
+def test_state_file_write_failure_is_logged_once(context, lines):
+    memory = saved_state.load_saved_state(context, WALL)
     good, bad = memory.file, memory.file / "below a file"
     logged = []
     for memory.file in (bad, bad, good, bad):
@@ -453,14 +453,14 @@ def test_state_file_write_failure_is_logged_once(child, lines):
     assert re.search(r'file=".*below a file" reason=.*Not a directory', lines[-1])
 
 
-def test_synced_state_survives_restart(clusterer, child):
+def test_synced_state_survives_restart(clusterer, context):
     clusterer.topology.clusters[1].anti_entropy.mark_copy_complete("an operator said so")
     clusterer.topology.clusters[1].link_by_peer[2].receiver.state = LinkState.CATCHING_UP
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
-    assert saved_state.load_saved_state(child, WALL).synced_clusters == [1]
+    assert saved_state.load_saved_state(context, WALL).synced_clusters == [1]
     clusterer.topology.clusters[1].anti_entropy.has_complete_copy = False
     ClusterStatusReporter(clusterer.topology, {}).tick(0, WALL)
-    assert saved_state.load_saved_state(child, WALL).synced_clusters == [], (
+    assert saved_state.load_saved_state(context, WALL).synced_clusters == [], (
         "a cluster that is no longer synced is not saved as synced"
     )
 
@@ -496,27 +496,27 @@ def test_failed_state_file_write_is_retried(clusterer):
 
 
 @pytest.mark.parametrize("is_same", [True, False])
-def test_recreated_table_is_not_synced(is_same, child):
-    before = saved_state.load_saved_state(child, WALL)
+def test_recreated_table_is_not_synced(is_same, context):
+    before = saved_state.load_saved_state(context, WALL)
     before.synced_clusters = [1, "2"]
     before.table_hash_seeds = before.table_hash_seeds if is_same else [5]
     before.node_rows, before.reachable_peers = [["1", None]], [2, 3]
     before.write()
-    after = saved_state.load_saved_state(child, WALL)
+    after = saved_state.load_saved_state(context, WALL)
     expected = ([1] if is_same else [], before.node_rows, before.reachable_peers)
     assert (after.synced_clusters, after.node_rows, after.reachable_peers) == expected
-    clusters = Clusterer(child).topology.clusters.values()
+    clusters = Clusterer(context).topology.clusters.values()
     assert [cluster.anti_entropy.has_complete_copy for cluster in clusters] == [is_same, False]
 
 
-def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
-    child.config = child.config.model_copy(update={"tables": {"notes": None}})
+def test_node_that_lost_a_policy_table_is_not_synced(context, tmp_path):
+    context.config = context.config.model_copy(update={"tables": {"notes": None}})
     results = []
     for number, seed in enumerate((5, 5, 6)):
-        child.tables.script_tables = {
+        context.tables.script_tables = {
             "notes": ScriptRecordStore.create(f"{tmp_path}/{number}", 9, seed=seed)
         }
-        memory = saved_state.load_saved_state(child, WALL)
+        memory = saved_state.load_saved_state(context, WALL)
         results.append(memory.synced_clusters)
         memory.synced_clusters = [1]
         memory.write()
@@ -524,14 +524,14 @@ def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
     assert len(memory.table_hash_seeds) == 3, (
         "location, gateway states and the policy table; other tables do not matter"
     )
-    settings = Clusterer(child).topology.clusters[1].settings
+    settings = Clusterer(context).topology.clusters[1].settings
     assert (settings.tables, settings.optional_tables) == (
         (LOCATION, GATEWAY_STATES),
         (SCRIPT_TABLES,),
     ), "policy tables are optional, for 0.1.0 peers"
-    cluster = child.config.cluster.model_copy(update={"contents": ("location",)})
-    child.config = child.config.model_copy(update={"cluster": cluster})
-    assert saved_state.read_table_hash_seeds(child) == [child.tables.location.seed], (
+    cluster = context.config.cluster.model_copy(update={"contents": ("location",)})
+    context.config = context.config.model_copy(update={"cluster": cluster})
+    assert saved_state.read_table_hash_seeds(context) == [context.tables.location.seed], (
         "only the replicated tables"
     )
 
@@ -545,10 +545,10 @@ def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
     assert memory.synced_clusters == [1]
 
 
-def test_gateway_channels_are_divided_in_one_cluster_only(child):
-    child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
-    child.tables.profiles = ProfileTable.create(None, 16, 16)
-    topology = Clusterer(child).topology
+def test_gateway_channels_are_divided_in_one_cluster_only(context):
+    context.config = context.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
+    context.tables.profiles = ProfileTable.create(None, 16, 16)
+    topology = Clusterer(context).topology
     assert [
         topology.clusters[cluster_id].replication.supports_gateway_quotas for cluster_id in (1, 2)
     ] == [
@@ -560,17 +560,17 @@ def test_gateway_channels_are_divided_in_one_cluster_only(child):
         [COUNT_KIND_RATE_LIMIT],
     ]
     ClusterStatusReporter(topology, {}).tick(0, WALL)
-    clusters = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
+    clusters = orjson.loads(context.tables.cluster_status.read())["clusters"][0]["capabilities"]
     assert [capability["name"] for capability in clusters["Capabilities"][-2:]] == [
         OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
         OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_RATE_LIMIT],
     ]
 
 
-def test_first_gateway_reports_resized_limit_and_channel_demand(child):
-    child.config = child.config.model_copy(update={"gateways": SETS})
-    gateways = child.tables.gateways = GatewayTable.create(None, 1)
-    counters, results = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+def test_first_gateway_reports_resized_limit_and_channel_demand(context):
+    context.config = context.config.model_copy(update={"gateways": SETS})
+    gateways = context.tables.gateways = GatewayTable.create(None, 1)
+    counters, results = GatewayChannelCounters(context, ProfileTable.create(None, 16, 16)), []
     for refused in (3, 3, -6, 0):  # the statistics may be reset
         results.append(counters.gateway_usage(frozenset())[b"north"])
         row = gateways.find_or_allocate_row(b"north", 1)
@@ -584,10 +584,10 @@ def test_first_gateway_reports_resized_limit_and_channel_demand(child):
     ]
 
 
-def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
+def test_removed_or_unlimited_gateway_rejects_no_calls(context, monkeypatch):
     members = ProfileTable.create(None, 16, 1_000)
-    child.config = child.config.model_copy(update={"gateways": SETS})
-    counters = GatewayChannelCounters(child, members)
+    context.config = context.config.model_copy(update={"gateways": SETS})
+    counters = GatewayChannelCounters(context, members)
     assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
     assert counters.set_quota(b"gone", 10 * QUOTA_ENCODING_BASE) == 1
     # so one pass covers 950 of 1,000 members
@@ -602,8 +602,8 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     }
 
 
-def test_gateway_limits_follow_last_reload(child):
-    counters, results = GatewayChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+def test_gateway_limits_follow_last_reload(context):
+    counters, results = GatewayChannelCounters(context, ProfileTable.create(None, 16, 16)), []
     north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
     with_resources = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, with_resources], [north]):
@@ -649,11 +649,11 @@ def test_gateway_channel_assignment_is_retried(is_full):
 
 
 @pytest.mark.parametrize("by_another_node", [False, True])
-def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
+def test_ended_call_releases_gateway_channel(by_another_node, context, tmp_path):
     dialog = {"enabled": True, "profiles": ["caller"], "profiles_no_value": ["abroad"]}
-    child.config = child.config.model_copy(update={"dialog": DialogSettings(**dialog)})
-    calls = child.tables.dialogs = DialogTable.create(str(tmp_path / "calls"), 64)
-    members = child.tables.profiles = ProfileTable.create(None, 16, 16)
+    context.config = context.config.model_copy(update={"dialog": DialogSettings(**dialog)})
+    calls = context.tables.dialogs = DialogTable.create(str(tmp_path / "calls"), 64)
+    members = context.tables.profiles = ProfileTable.create(None, 16, 16)
     leg = Leg(state=DialogState.CONFIRMED)
     call = DialogRecord(b"call\0a", state=DialogState.CONFIRMED, callees=[leg])
     call.profiles = [(GATEWAY_CALLS_PROFILE, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
@@ -669,11 +669,11 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
         assert members.join(key, read_dialog_id(payload), calls.hash_key(call.key), 0, 1)
     if by_another_node:
         ended = encode_dialog(replace(call, state=DialogState.DELETED))
-        adapter = create_dialog_adapter(child)
+        adapter = create_dialog_adapter(context)
         assert adapter is not None
         assert adapter.commit(call.key, calls.read_with_commit_stamp(call.key)[1], payload, ended)
     else:
-        tracker = create_dialog_tracker(child, HybridClock())
+        tracker = create_dialog_tracker(context, HybridClock())
         assert tracker is not None
         dialog = tracker.get_dialog(call.key)
         assert dialog is not None
@@ -681,7 +681,7 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
     assert [members.member_count(key, 1) for key in keys] == [0, 0, 0, 0]
 
 
-def test_node_attributes_are_applied_to_cluster(clusterer, child):
+def test_node_attributes_are_applied_to_cluster(clusterer, context):
     assert [each.settings.seed for each in clusterer.topology.clusters.values()] == [True, False]
     nodes = [
         node._replace(priority=99 - node.node_id, is_seed_node=True, no_ping_retries=6, db_id=1)
@@ -689,7 +689,7 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
     ]
     woken: list[bool] = []
     topology = ClusterTopology(
-        child, clusterer.bus, clusterer.topology.saved_state, lambda: woken.append(True)
+        context, clusterer.bus, clusterer.topology.saved_state, lambda: woken.append(True)
     )
     topology.set_nodes([each for each in nodes if each.node_id != 7])
     assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
@@ -704,10 +704,10 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
             True,
             topology.version_clock,
         )
-        assert cluster.membership.failure_timeout_ms == 2 * child.config.cluster.silence_ms
+        assert cluster.membership.failure_timeout_ms == 2 * context.config.cluster.silence_ms
         assert [*cluster.membership.peers] == sorted(cluster.link_by_peer, reverse=True)
         assert cluster.settings.secret_fingerprint == make_secret_fingerprint(
-            child.secret, cluster.settings.cluster
+            context.secret, cluster.settings.cluster
         )
         for node, expected in ((2, (True, False)), (7, (False, True))):
             topology.set_nodes([each._replace(enabled=each.node_id != node) for each in nodes])
@@ -730,19 +730,19 @@ def test_database_row_makes_running_node_a_seed(clusterer):
     assert events == [(False, False), (False, False), (True, True)]
 
 
-def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
+def test_node_loss_and_return_are_recorded_as_events(clusterer, context):
     report = ClusterStatusReporter(clusterer.topology, {})
     recorded = []
     for now, reachable in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
         clusterer.set_reachable(*reachable)
         report.tick(now * PEER_DISCOVERY_GRACE_MS // 3, WALL)
-        events = iter(child.tables.events.peek, None)
+        events = iter(context.tables.events.peek, None)
         recorded.append([])
         for body in events:
             event = HistoryEvent.decode(body)
             recorded[-1].append((event.kind, event.user))
             assert event[1] == WALL
-            child.tables.events.consume_peeked()
+            context.tables.events.consume_peeked()
     lost, node_back = EventKind.NODE_LOST, EventKind.NODE_BACK
     assert recorded == [
         *([], [], [], []),
@@ -753,7 +753,7 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
     ]
 
 
-def test_node_returning_right_after_start_raises_event(clusterer, child):
+def test_node_returning_right_after_start_raises_event(clusterer, context):
     """Peers that a new node reaches for the first time raise no event."""
     memory = clusterer.topology.saved_state
     for saved_peers, expected in ((None, []), ([2], [b"node 3"])):
@@ -761,59 +761,59 @@ def test_node_returning_right_after_start_raises_event(clusterer, child):
         report = ClusterStatusReporter(clusterer.topology, {})
         clusterer.set_reachable(2, 3)
         report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
-        events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
+        events = [HistoryEvent.decode(each) for *_, each in context.tables.events.pop_batch(9)]
         assert [(event.kind, event.user) for event in events] == [
             (EventKind.NODE_BACK, name) for name in expected
         ]
-        assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
+        assert saved_state.load_saved_state(context, WALL).reachable_peers == [2, 3]
 
 
-def test_new_node_saves_all_peers_it_has_reached(clusterer, child):
+def test_new_node_saves_all_peers_it_has_reached(clusterer, context):
     report = ClusterStatusReporter(clusterer.topology, {})
     for node in (2, 3):
         clusterer.set_reachable(node), report.tick(node, WALL)
-    assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
+    assert saved_state.load_saved_state(context, WALL).reachable_peers == [2, 3]
 
 
-def test_status_shows_time_since_last_peer_frame(clusterer, child):
+def test_status_shows_time_since_last_peer_frame(clusterer, context):
     one = clusterer.topology.clusters[1]
     one.tick(0, WALL)
     beat = decode(one.drain_outbox()[0][2]).body
     one.on_frame(encode(Frame(FrameKind.HEARTBEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
     ClusterStatusReporter(clusterer.topology, {}).tick(1_300, WALL)
-    status = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["status"]
+    status = orjson.loads(context.tables.cluster_status.read())["clusters"][0]["status"]
     assert status["peers"][0]["heard_ms_ago"] == 300
 
 
-def test_peer_without_key_is_logged(child, lines):
-    Clusterer(child)
+def test_peer_without_key_is_logged(context, lines):
+    Clusterer(context)
     assert lines == [], "no peer needs a key"
-    cluster = child.config.cluster.model_copy(update={"insecure": False})
-    child.config = child.config.model_copy(update={"cluster": cluster})
-    Clusterer(child)
+    cluster = context.config.cluster.model_copy(update={"insecure": False})
+    context.config = context.config.model_copy(update={"cluster": cluster})
+    Clusterer(context)
     logged = [line for line in lines if "no public key for node" in line]
     assert len(logged) == 2
     assert all(f"node={node}" in line for node, line in zip((2, 3), logged, strict=True))
-    topology = Clusterer(child).topology
+    topology = Clusterer(context).topology
     del lines[:]
     topology.peer_public_keys = {2: "x" * 40}
     topology.set_nodes(topology.nodes)
     assert ["node=3" in line for line in lines] == [True]
 
 
-def test_removed_node_is_not_reported_as_lost(clusterer, child):
+def test_removed_node_is_not_reported_as_lost(clusterer, context):
     report = ClusterStatusReporter(clusterer.topology, {})
     clusterer.set_reachable(2, 3)
     report.tick(0, WALL), report.tick(PEER_DISCOVERY_GRACE_MS, WALL)
     assert clusterer.run_command("remove_node", cluster=2, node=3) == ""
     report.tick(PEER_DISCOVERY_GRACE_MS + 1, WALL)
-    assert child.tables.events.is_empty
-    assert saved_state.load_saved_state(child, WALL).reachable_peers == [2]
+    assert context.tables.events.is_empty
+    assert saved_state.load_saved_state(context, WALL).reachable_peers == [2]
 
 
-def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
+def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, context):
     report, now = ClusterStatusReporter(clusterer.topology, {}), time.time_ns() // 1_000_000
-    commands = CommandRegistry(child)
+    commands = CommandRegistry(context)
     report.tick(0, now - 9_000)
     clusters = commands.call("cluster_status", {})["Clusters"]
     assert [cluster["cluster_id"] for cluster in clusters] == [1, 2]
@@ -830,38 +830,40 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
             commands.call(name, {})
 
 
-def test_cluster_shares_only_configured_tables(child):
-    child.tables = replace(child.tables, subscriptions=child.tables.location)
+def test_cluster_shares_only_configured_tables(context):
+    context.tables = replace(context.tables, subscriptions=context.tables.location)
     tables = {kind.name: kind.table_id for kind in REPLICATED_DATA_KINDS if kind.table_id}
     tables_by_content = {
-        name: [*open_replicated_table_store(child, [name]).codecs] for name in tables
+        name: [*open_replicated_table_store(context, [name]).codecs] for name in tables
     }
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert tables_by_content == {name: [table] for name, table in tables.items()} | nothing
 
 
-def test_all_policy_tables_are_compared(child, tmp_path):
+def test_all_policy_tables_are_compared(context, tmp_path):
     names = ("a", "b", "c")
-    child.tables.script_tables = {n: ScriptRecordStore.create(str(tmp_path / n), 64) for n in names}
+    context.tables.script_tables = {
+        n: ScriptRecordStore.create(str(tmp_path / n), 64) for n in names
+    }
     expected = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
     for key in expected:
-        assert child.tables.script_tables[key[:1].decode()].commit(key, 0, b"record", 99, 1)
-    adapter = create_script_table_adapter(child)
+        assert context.tables.script_tables[key[:1].decode()].commit(key, 0, b"record", 99, 1)
+    adapter = create_script_table_adapter(context)
     assert adapter is not None
     results = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
     assert sorted(results) == expected
     tables = [
         adapter.table_for_key(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")
     ]
-    assert tables == [*child.tables.script_tables.values(), None]
+    assert tables == [*context.tables.script_tables.values(), None]
     assert adapter.body_to_replicate(expected[0], b"record") is None, (
         "a peer would reject the whole frame"
     )
     remote = encode_record(ScriptTableRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, remote)
-    assert child.tables.script_tables["b"].read(b"b\0key") == remote
+    assert context.tables.script_tables["b"].read(b"b\0key") == remote
     store, cutoffs = (
-        open_replicated_table_store(child, ["location", "tables"]),
+        open_replicated_table_store(context, ["location", "tables"]),
         ExpiryCutoffs(7, 0, 0, 0),
     )
     keys = b"c\0key", b"of others\0key"
@@ -878,15 +880,15 @@ def test_all_policy_tables_are_compared(child, tmp_path):
     encoder = ChangeEncoder(AntiEntropyDigests(), store.codecs, set())
     encoder.begin_collecting_changes(0)
     for key in (*keys, expected[0]):
-        child.tables.changes.append_change(SCRIPT_TABLES, key)
+        context.tables.changes.append_change(SCRIPT_TABLES, key)
     assert (store.read_changes(9, 0, encoder), encoder.change_count) == (3, 1)
 
 
-def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
+def test_reload_applies_nodes_from_file_but_keeps_database_nodes(context):
     calls: list[object] = []
     for is_of_database in (False, True):
-        cluster = child.config.cluster.model_copy(update={"from_database": is_of_database})
-        child.config = child.config.model_copy(update={"cluster": cluster})
+        cluster = context.config.cluster.model_copy(update={"from_database": is_of_database})
+        context.config = context.config.model_copy(update={"cluster": cluster})
         process: Any = SimpleNamespace(
             topology=SimpleNamespace(
                 nodes="known", peer_public_keys={9: b"old"}, set_nodes=calls.append
@@ -895,11 +897,11 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
                 clear_node_removals=lambda: calls.append("removed ones are back")
             ),
         )
-        commit = ClustererProcess.prepare_reload(process, child)
+        commit = ClustererProcess.prepare_reload(process, context)
         assert process.topology.peer_public_keys, "the reload is not committed yet"
         commit()
         assert process.topology.peer_public_keys == {}
-    assert calls == ["removed ones are back", configured_nodes(child.config), "known"]
+    assert calls == ["removed ones are back", configured_nodes(context.config), "known"]
 
 
 @pytest.mark.parametrize(
@@ -916,28 +918,28 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
     ],
 )
 def test_each_control_command_sends_matching_clusterer_command(
-    child, monkeypatch, command, params, order
+    context, monkeypatch, command, params, order
 ):
     monkeypatch.setattr(
         ClusterCommands,
         "_send_to_clusterer",
         lambda _, name, **arguments: (name, *arguments.values()),
     )
-    assert CommandRegistry(child).call(command, params) == order
+    assert CommandRegistry(context).call(command, params) == order
 
 
 @pytest.mark.parametrize(
     ("error", "code"), [("Node not found", 404), ("It is the only one", 500), ("", 0)]
 )
-def test_control_command_returns_clusterer_result(child, error, code):
+def test_control_command_returns_clusterer_result(context, error, code):
     def put(data: bytes) -> bool:
         results = {str(orjson.loads(data[1:])["number"]): error}
         page = {"at": time.time_ns() // 1_000_000, "clusters": [], "answers": results}
-        return child.tables.cluster_status.write(orjson.dumps(page)) is not False
+        return context.tables.cluster_status.write(orjson.dumps(page)) is not False
 
-    child.tables.cluster_status.write(orjson.dumps({"at": time.time_ns() // 1_000_000}))
-    child.clusterer_mailbox = SimpleNamespace(put=put)
-    commands = CommandRegistry(child)
+    context.tables.cluster_status.write(orjson.dumps({"at": time.time_ns() // 1_000_000}))
+    context.clusterer_mailbox = SimpleNamespace(put=put)
+    commands = CommandRegistry(context)
     if not code:
         assert commands.call("clusterer_reload", []) == "OK"
         return
@@ -946,10 +948,10 @@ def test_control_command_returns_clusterer_result(child, error, code):
     assert refused.value.code == code
 
 
-def test_shutdown_waits_only_for_workers(child):
-    process: Any = SimpleNamespace(child=child)
+def test_shutdown_waits_only_for_workers(context):
+    process: Any = SimpleNamespace(child=context)
     assert ClustererProcess._has_workers(process)
-    child.tables.process_table.release_row(3)
+    context.tables.process_table.release_row(3)
     assert not ClustererProcess._has_workers(process)
 
 

@@ -102,8 +102,8 @@ class Addresses(FakeAddressWatcher):
 class World:
     """Fake bus and environment of a clusterer: clock, scripted events and peer node 2."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child = child
+    def __init__(self, context: ChildProcessContext) -> None:
+        self.context = context
         self.now = self.iterations = self.peer_at = 0
         self.steps: deque[tuple[int, str, Callable[[], object]]] = deque()
         self.log_lines: list[str] = []
@@ -157,7 +157,7 @@ class World:
 
     def record_state(self) -> None:
         """Record the clusterer's externally visible state if it has changed."""
-        tables, tags = self.child.tables, self.peer.sharing_tags
+        tables, tags = self.context.tables, self.peer.sharing_tags
         page = orjson.loads(tables.cluster_status.read())
         active = [tag for tag in tags.names if tables.cluster.is_active_for_tag(tag.encode())]
         holders = [tags.get(tag).active_node for tag in tags.names]
@@ -186,14 +186,14 @@ class World:
 
 
 @pytest.fixture
-def world(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_RING_READERS)]
-    child.stop_fd, child.supervisor_liveness_fd, *child.change_reader_eventfds = fds
-    child.change_ring_reader_waker = ChangeRingReaderWaker(
-        child.tables.changes, child.change_reader_eventfds
+    context.stop_fd, context.supervisor_liveness_fd, *context.change_reader_eventfds = fds
+    context.change_ring_reader_waker = ChangeRingReaderWaker(
+        context.tables.changes, context.change_reader_eventfds
     )
-    child.clusterer_mailbox = Mailbox.open(1 << 16)
-    world, addresses = World(child), Addresses()
+    context.clusterer_mailbox = Mailbox.open(1 << 16)
+    world, addresses = World(context), Addresses()
     world.addresses = addresses
     world.end_naps = []
     naps = SimpleNamespace(
@@ -288,20 +288,20 @@ set_peers 1, sign of life 496, authenticate_peers 496, reopen_failed_connections
 """
 
 
-def test_clusterer_follows_expected_timeline(world, child, lines):
-    process = ClustererProcess(child)
+def test_clusterer_follows_expected_timeline(world, context, lines):
+    process = ClustererProcess(context)
     world.join(process.clusters[CLUSTER])
-    editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
-    admit = partial(child.tables.pipes.check_request, b"p", 9, ALGORITHM_TAILDROP)
-    activate, changes = world.peer.activate_sharing_tag, child.tables.changes
+    editor = LocationEditor(context.tables.location, build_registrar_rules(context), HybridClock())
+    admit = partial(context.tables.pipes.check_request, b"p", 9, ALGORITHM_TAILDROP)
+    activate, changes = world.peer.activate_sharing_tag, context.tables.changes
 
     def register_locally(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
-        child.tables.changes.cancel_reader_wakeup(STORAGE_CHANGE_READER)
+        context.tables.changes.cancel_reader_wakeup(STORAGE_CHANGE_READER)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
             editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
-        child.change_ring_reader_waker.wake()
+        context.change_ring_reader_waker.wake()
 
     def register_at_peer(*users: int) -> None:
         """Register phones at the peer while the local storage process sleeps."""
@@ -314,7 +314,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     order = command_message("activate", tag="vip")
     world.steps.extend(
         (
-            (0, "an event waits for node 2", lambda: child.clusterer_mailbox.put(EVENT)),
+            (0, "an event waits for node 2", lambda: context.clusterer_mailbox.put(EVENT)),
             (8_000, "all is synced", int),
             (9_000, "a telephone registers here", lambda: register_locally(1)),
             (9_100, "one registers there", lambda: register_at_peer(1)),
@@ -323,51 +323,49 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (9_300, "many register there", lambda: register_at_peer(*MANY)),
             (9_302, "one here", lambda: register_locally(31)),
             (9_400, "a pipe lets somebody pass", lambda: admit(world.now)),
-            (10_050, "the tag is given to this node", lambda: child.clusterer_mailbox.put(order)),
+            (10_050, "the tag is given to this node", lambda: context.clusterer_mailbox.put(order)),
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
             (10_600, "it leaves", lambda: world.addresses.change(set())),
             (10_700, "the tag is given to node 2", lambda: activate("vip", 0, WALL)),
-            (10_800, "rows go there", lambda: child.clusterer_mailbox.put(ROWS)),
+            (10_800, "rows go there", lambda: context.clusterer_mailbox.put(ROWS)),
             (10_900, "and come", lambda: world.inbox.append(ROWS_RESPONSE)),
             (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
             (12_000, "nothing happens", int),
             (21_000, "node 2 leaves", world.leave),
             (21_500, "nobody can hear of a telephone", lambda: register_locally(32)),
-            (22_000, "the server is stopping", lambda: os.eventfd_write(child.stop_fd, 1)),
+            (22_000, "the server is stopping", lambda: os.eventfd_write(context.stop_fd, 1)),
             (99_000, "", int),
         )
     )
     assert process.serve() == 0
-    assert world.end_naps == [child.stop_fd, child.supervisor_liveness_fd]
+    assert world.end_naps == [context.stop_fd, context.supervisor_liveness_fd]
     assert process.topology.last_tick_at == world.now, "manual resyncs are timed from this"
-    wakeups = os.eventfd_read(child.change_reader_eventfds[STORAGE_CHANGE_READER])
+    wakeups = os.eventfd_read(context.change_reader_eventfds[STORAGE_CHANGE_READER])
     assert wakeups == 2, "one wakeup per batch"
-    world.log_lines.append(
-        ", ".join(f"{name} {count}" for name, count in world.call_counts.items())
-    )
+    world.log_lines.append(", ".join(f"{name} {n}" for name, n in world.call_counts.items()))
     assert "\n".join(world.log_lines) == TIMELINE.strip()
-    ((*_, query),) = child.tables.storage_queries.pop_batch(9)
+    ((*_, query),) = context.tables.storage_queries.pop_batch(9)
     expected = StorageQuery(QueryKind.ROWS, CLUSTERER_PSEUDO_WORKER_INDEX, 2, [b"more"])
     assert decode_storage_query(query) == expected
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
 
 @pytest.mark.parametrize("of_database", [False, True])
-def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
+def test_secure_clusterer_startup(of_database, world, context, lines, tmp_path):
     """It starts with the configured nodes minus removed ones, or queries the database."""
     keys = {"insecure": False, "key_file": tmp_path / "key", "peer_keys": {2: "x" * 40}}
     generate_key_pair(keys["key_file"])
-    with_cluster(child, **keys, tags={}, from_database=of_database)
-    memory = load_saved_state(child, WALL)
+    with_cluster(context, **keys, tags={}, from_database=of_database)
+    memory = load_saved_state(context, WALL)
     memory.persistent_commands = [("remove_node", {"cluster": CLUSTER, "node": 2})]
-    memory.write(), child.tables.cluster.set_clusterer_start_epoch(memory.epoch)
-    world.now, process = 9_000, ClustererProcess(child)
+    memory.write(), context.tables.cluster.set_clusterer_start_epoch(memory.epoch)
+    world.now, process = 9_000, ClustererProcess(context)
     process.run_iteration(())
     assert [cluster.link_by_peer for cluster in process.clusters.values()] == [{}] * (
         not of_database
     )
     query_kinds = [
-        decode_storage_query(data).kind for *_, data in child.tables.storage_queries.pop_batch(9)
+        decode_storage_query(data).kind for *_, data in context.tables.storage_queries.pop_batch(9)
     ]
     assert (query_kinds, process.next_tick_at > world.now) == (
         [QueryKind.NODES] * of_database,
@@ -384,15 +382,15 @@ def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
         assert process.prepare_poll_timeout_ms() == 0
 
 
-def with_cluster(child: ChildProcessContext, **settings: object) -> None:
-    cluster = child.config.cluster.model_copy(update=settings)
-    child.config = child.config.model_copy(update={"cluster": cluster})
+def with_cluster(context: ChildProcessContext, **settings: object) -> None:
+    cluster = context.config.cluster.model_copy(update=settings)
+    context.config = context.config.model_copy(update={"cluster": cluster})
 
 
-def nodes_in_the_database(child: ChildProcessContext, *nodes: int) -> None:
+def nodes_in_the_database(context: ChildProcessContext, *nodes: int) -> None:
     """Save `nodes` as if a previous clusterer had read them from the database."""
-    with_cluster(child, from_database=True)
-    memory = load_saved_state(child, WALL)
+    with_cluster(context, from_database=True)
+    memory = load_saved_state(context, WALL)
     memory.node_rows = [
         [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None]
         for n in nodes
@@ -400,11 +398,11 @@ def nodes_in_the_database(child: ChildProcessContext, *nodes: int) -> None:
     memory.write()
 
 
-def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
-    nodes_in_the_database(child, 2, 7)
-    page, epoch = child.tables.cluster, WALL << 16 | 7
+def test_tag_survives_clusterer_restart_with_nodes_from_database(world, context):
+    nodes_in_the_database(context, 2, 7)
+    page, epoch = context.tables.cluster, WALL << 16 | 7
     page.set_sharing_tag_state(b"vip", epoch, True)
-    process = ClustererProcess(child)
+    process = ClustererProcess(context)
     process.run_iteration(())
     world.join(process.clusters[CLUSTER])
     world.now, world.inbox = 1, [ROWS_RESPONSE]
@@ -412,11 +410,11 @@ def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
     assert (page.sharing_tag_epoch(b"vip"), page.is_active_for_tag(b"vip")) == (epoch, True)
 
 
-def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
-    nodes_in_the_database(child, 2, 7)
-    process = ClustererProcess(child)
-    with_cluster(child, peer_keys={2: "x" * 40})
-    commit = child.prepare_reload(child)
+def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, context):
+    nodes_in_the_database(context, 2, 7)
+    process = ClustererProcess(context)
+    with_cluster(context, peer_keys={2: "x" * 40})
+    commit = context.prepare_reload(context)
     process.run_iteration(())
     commit()
     assert ([*process.clusters[CLUSTER].link_by_peer], process.topology.peer_public_keys) == (
@@ -425,13 +423,13 @@ def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
     )
 
 
-def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
-    child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
-    with_cluster(child, contents=("profiles",))
-    child.tables.dialogs = DialogTable.create(str(child.config.node.runtime_dir / "calls"), 64)
-    child.tables.profiles = ProfileTable.create(None, 16, 16)
-    assert child.tables.profiles.join(b"trunk\0a", bytes(16), 7, 0, 1)
-    process = ClustererProcess(child)
+def test_profiles_are_resent_after_quick_disable_and_enable(world, context):
+    context.config = context.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
+    with_cluster(context, contents=("profiles",))
+    context.tables.dialogs = DialogTable.create(str(context.config.node.runtime_dir / "calls"), 64)
+    context.tables.profiles = ProfileTable.create(None, 16, 16)
+    assert context.tables.profiles.join(b"trunk\0a", bytes(16), 7, 0, 1)
+    process = ClustererProcess(context)
     world.join(process.clusters[CLUSTER])
     process.run_iteration(())
     for status in (False, True):
@@ -440,7 +438,7 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
             "capability": OPENSIPS_CAPABILITY_BY_COUNTER[COUNT_KIND_DIALOG_PROFILE],
             "status": status,
         }
-        child.clusterer_mailbox.put(command_message("set_cap_status", **arguments))
+        context.clusterer_mailbox.put(command_message("set_cap_status", **arguments))
         process.run_iteration(())
     world.now, counts = 1_000, process.clusters[CLUSTER].cluster_wide_counts
     counts.on_peer_counts(
@@ -449,41 +447,43 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
     process.run_iteration(())
     assert counts.local_counts == {(COUNT_KIND_DIALOG_PROFILE, b"trunk\0a"): 1}
     sizes = [
-        child.tables.profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0north", WALL // 1_000 + s)
+        context.tables.profiles.member_count(GATEWAY_CALLS_PROFILE + b"\0north", WALL // 1_000 + s)
         for s in (10, 12)
     ]
     assert sizes == [3, 0], "node 2's count is valid for ten seconds"
 
 
-def test_reload_command_completes_once_nodes_are_loaded(world, child):
-    nodes_in_the_database(child)
-    process = ClustererProcess(child)
+def test_reload_command_completes_once_nodes_are_loaded(world, context):
+    nodes_in_the_database(context)
+    process = ClustererProcess(context)
     assert process.prepare_poll_timeout_ms() == 0
-    child.clusterer_mailbox.put(command_message("reload"))
+    context.clusterer_mailbox.put(command_message("reload"))
     process.run_iteration(())
     assert (process.command_executor.results, process.prepare_poll_timeout_ms()) == ({}, 0)
-    ((*_, query),) = child.tables.storage_queries.pop_batch(9)
+    ((*_, query),) = context.tables.storage_queries.pop_batch(9)
     part = QueryResultPart(
         decode_storage_query(query).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
     )
-    child.clusterer_mailbox.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part))
+    context.clusterer_mailbox.put(
+        bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part)
+    )
     process.run_iteration(())
-    assert orjson.loads(child.tables.cluster_status.read())["answers"] == {"5": ""}
+    assert orjson.loads(context.tables.cluster_status.read())["answers"] == {"5": ""}
     assert [node.node_id for node in process.topology.nodes] == [2, 7]
 
 
-def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, tmp_path):
-    with_cluster(child, key_file=tmp_path / "none is needed")
-    process = ClustererProcess(child)
+def test_supervisor_exit_replicates_last_changes_and_stops(world, context, lines, tmp_path):
+    with_cluster(context, key_file=tmp_path / "none is needed")
+    process = ClustererProcess(context)
     world.join(process.clusters[CLUSTER])
-    child.tables.process_table.release_row(3)  # no worker is left
-    editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
+    context.tables.process_table.release_row(3)  # no worker is left
+    editor = LocationEditor(context.tables.location, build_registrar_rules(context), HybridClock())
 
     def die() -> None:
         editor.add_binding(b"a@example.com", phone(b"sip:a@h"), WALL // 1_000, WALL + world.now)
-        os.eventfd_write(child.supervisor_liveness_fd, 1)
+        os.eventfd_write(context.supervisor_liveness_fd, 1)
 
-    world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.wakeup_fd, 1))]
+    world.steps += [(1_530, "a reload", lambda: os.eventfd_write(context.wakeup_fd, 1))]
     world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
     assert process.serve() == 0
     last_lines = world.log_lines[-6:]
@@ -494,7 +494,7 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, 
         "1566 node 2: ACK 1 whole",
         "1566 node 7: BYE idle",
     ]
-    assert orjson.loads(child.tables.cluster_status.read())["at"] == WALL + 1_566
+    assert orjson.loads(context.tables.cluster_status.read())["at"] == WALL + 1_566
 
 
 # -- pacing, in two clusters ----------------------------------------------------------------------
@@ -507,9 +507,9 @@ class Paced:
         second_cluster = ClusterMembershipSettings.model_validate(
             {"id": 2, "peers": {2: "tcp://127.0.0.2"}}
         )
-        with_cluster(world.child, further=(second_cluster,))
+        with_cluster(world.context, further=(second_cluster,))
         self.world, world.now = world, 1_000
-        self.process = ClustererProcess(world.child)
+        self.process = ClustererProcess(world.context)
         self.clusters = [*self.process.clusters.values()]
         self.next_tick_at = {CLUSTER: 9_000, 2: 9_000}
         self.tick_times: list[int] = []

@@ -36,16 +36,16 @@ def record(node: int, ages: list[int]) -> bytes:
         ([1, 3, 4, 5], [2], [1, 2, 3, 4]),  # an operator has exceeded the limit on purpose
     ],
 )
-def test_both_nodes_keep_the_newest_contacts(child, first, second, expected, is_swapped):
-    child.config = with_setting(child.config, "registrar", "max_contacts", 3)
+def test_both_nodes_keep_the_newest_contacts(context, first, second, expected, is_swapped):
+    context.config = with_setting(context.config, "registrar", "max_contacts", 3)
     records = [record(1, first), record(2, second)]
     local, remote = reversed(records) if is_swapped else records
-    assert commit_location_record(child.tables.location, AOR, 0, local)
-    store = open_replicated_table_store(child, ["location"])
+    assert commit_location_record(context.tables.location, AOR, 0, local)
+    store = open_replicated_table_store(context, ["location"])
     now = int(time.time())
     for _ in range(2):  # the tombstones keep a repeated record from bringing the surplus back
         store.merge_peer_record(LOCATION, AOR, remote, ExpiryCutoffs(7, now, 0, 0))
-        stored = decode(child.tables.location.read(AOR))
+        stored = decode(context.tables.location.read(AOR))
         live = sorted(binding.contact for binding in stored if binding.is_live(now))
         assert live == [b"sip:%d@192.0.2.1" % age for age in expected]
     assert store.has_read_all_changes == (len(expected) == len(first + second)), (

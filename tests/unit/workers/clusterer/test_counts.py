@@ -67,7 +67,7 @@ class Site:
             cluster=self.page,
             process_table=self.slots,
         )
-        child = SimpleNamespace(tables=tables, config=self.config, process_row=1)
+        context = SimpleNamespace(tables=tables, config=self.config, process_row=1)
         clusters = {1: self.sites.trio.clusters[self.number]}
         if self.pair:  # only the membership of this cluster matters
             clusters[9] = cast(
@@ -76,7 +76,7 @@ class Site:
                     link_by_peer=dict.fromkeys(self.pair), cluster_wide_counts=self.sites.silent
                 ),
             )
-        self.counts = ClusterCountExchange(cast(ChildProcessContext, child), clusters)
+        self.counts = ClusterCountExchange(cast(ChildProcessContext, context), clusters)
 
     def call(self, number: int, tag: bytes = b"vip", key: bytes = KEY) -> bytes:
         """Add a call to the dialog table and to a profile, and return its dialog ID."""

@@ -27,8 +27,8 @@ BODY = orjson.dumps(tuple(DROP))
 class Node(Clusterer):
     """Node 7, with the peers 2 and 3."""
 
-    def __init__(self, child) -> None:
-        super().__init__(child)
+    def __init__(self, context) -> None:
+        super().__init__(context)
         self.sync = CredentialCacheInvalidator(self.topology)
         for cluster in self.topology.clusters.values():
             self.sync._register_handlers(cluster)
@@ -46,8 +46,8 @@ def applied(monkeypatch):
     return drops
 
 
-def test_drop_is_repeated_until_acknowledged_or_expired(child):
-    node = Node(child)
+def test_drop_is_repeated_until_acknowledged_or_expired(context):
+    node = Node(context)
     node.set_reachable(2, 3)
     assert node.sync.send(bytes((InternalMessage.INVALIDATE_CREDENTIALS,)) + BODY)
     assert node.sent(FrameKind.DROP_CREDENTIALS) == [(2, BODY), (3, BODY)]
@@ -55,12 +55,12 @@ def test_drop_is_repeated_until_acknowledged_or_expired(child):
     node.set_reachable(2, 3)
     node.sync.retransmit_unacknowledged(monotonic_ms())
     assert node.sent(FrameKind.DROP_CREDENTIALS) == [(3, BODY)]
-    node.sync.retransmit_unacknowledged(monotonic_ms() + 1_000 * child.config.auth.cache_ttl)
+    node.sync.retransmit_unacknowledged(monotonic_ms() + 1_000 * context.config.auth.cache_ttl)
     assert node.sent(FrameKind.DROP_CREDENTIALS) == []
 
 
-def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
-    node = Node(child)
+def test_retransmission_is_acknowledged_but_not_applied_again(context, applied):
+    node = Node(context)
     node.set_reachable(2)
     body = orjson.dumps((*DROP, "a field of a later version"))
     for _ in range(2):
@@ -81,8 +81,8 @@ def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
         b'["a","r",true,1e30]',
     ],
 )
-def test_malformed_drop_is_counted(child, applied, body):
-    node = Node(child)
+def test_malformed_drop_is_counted(context, applied, body):
+    node = Node(context)
     node.receive(FrameKind.DROP_CREDENTIALS, body)
     assert (applied, node.topology.clusters[1].outbox.counters["bad_frames"]) == ([], 1)
 
@@ -94,8 +94,8 @@ def test_without_use_domain_the_user_is_dropped_in_every_domain():
 
 
 @pytest.mark.parametrize("kind", [ANYCAST_COPY_MESSAGE_TYPE, ANYCAST_DATAGRAM_MESSAGE_TYPE])
-def test_anycast_message_is_not_consumed_as_a_drop(kind, child):
-    node = Node(child)
+def test_anycast_message_is_not_consumed_as_a_drop(kind, context):
+    node = Node(context)
     node.set_reachable(2, 3)
     assert not node.sync.send(bytes((kind,)) + b"INVITE sip:bob@example.com SIP/2.0")
     assert node.sent(FrameKind.DROP_CREDENTIALS) == []

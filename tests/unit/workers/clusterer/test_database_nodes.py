@@ -43,12 +43,12 @@ class Table:
         )
         tables = SimpleNamespace(storage_queries=self.queries.inbox)
         fds = {STORAGE_CHANGE_READER: self.queries.eventfd}
-        child = SimpleNamespace(config=config, tables=tables, change_reader_eventfds=fds, log=log)
+        context = SimpleNamespace(config=config, tables=tables, change_reader_eventfds=fds, log=log)
         self.calls: list[str] = []
         memory = SimpleNamespace(node_rows=None, write=lambda: self.calls.append("write"))
         self.node_lists: list[list[ClusterNode]] = []
         topology: Any = SimpleNamespace(
-            child=child, saved_state=memory, clusters=[1], set_nodes=self.on_nodes
+            child=context, saved_state=memory, clusters=[1], set_nodes=self.on_nodes
         )
         self.topology = topology
         topology.find_node = lambda _, node: next(

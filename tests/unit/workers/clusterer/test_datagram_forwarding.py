@@ -43,7 +43,7 @@ class Node:
             shards=shards,
             inboxes=[self.first, self.inbox],
         )
-        child: Any = SimpleNamespace(
+        context: Any = SimpleNamespace(
             tables=tables, process_row=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
         )
         settings = ClusterProtocolSettings(node=number, cluster=1, peers=(peer,))
@@ -55,7 +55,7 @@ class Node:
             outbox=self.wire,
             register_frame_handler=self.handlers.__setitem__,
         )
-        self.messenger = AnycastRelay(child, {1: cluster})
+        self.messenger = AnycastRelay(context, {1: cluster})
         self.messenger.register_frame_handlers(cluster)
 
     def receive_frames(self, other: Node) -> None:

@@ -85,17 +85,17 @@ NO_DEPARTED_NODES: frozenset[int] = frozenset()
 class Node:
     """Node whose workers occupy gateway channels and whose clusterer sets the quota."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
+    def __init__(self, context: ChildProcessContext) -> None:
         self.members = ProfileTable.create(None, 100, 1_000)
         self.gateways = GatewayTable.create(None, 8)
         self.row = self.gateways.find_or_allocate_row(b"north", 1)
         self.profiles = DialogProfiles(self.members, (), (), True)
-        child = copy.copy(child)
-        child.tables = replace(child.tables, gateways=self.gateways, profiles=self.members)
-        child.config = child.config.model_copy(update={"gateways": SETS})
-        assert child.config.node.id == LOCAL_NODE
-        self.child = child
-        self.channel_counters = GatewayChannelCounters(child, self.members)
+        context = copy.copy(context)
+        context.tables = replace(context.tables, gateways=self.gateways, profiles=self.members)
+        context.config = context.config.model_copy(update={"gateways": SETS})
+        assert context.config.node.id == LOCAL_NODE
+        self.context = context
+        self.channel_counters = GatewayChannelCounters(context, self.members)
 
     def enter(self, number: int, limit: int = 30) -> bool:
         return self.profiles.add_member(KEY, did(number), 7, limit, NOW)
@@ -107,8 +107,8 @@ class Node:
 
 
 @pytest.fixture
-def node(child: ChildProcessContext) -> Node:
-    return Node(child)
+def node(context: ChildProcessContext) -> Node:
+    return Node(context)
 
 
 def test_no_channel_is_granted_before_quota_is_set(node):
@@ -123,7 +123,7 @@ def test_calls_are_limited_to_quota(node):
     assert [node.enter(number) for number in range(7)] == [True] * 5 + [False] * 2
     assert node.members.member_count(KEY, NOW) == node.calls() == 5
     assert gateway_quota(node.members, b"north", NOW) == 5
-    assert CommandRegistry(node.child).call("gateway_list", {})["Gateways"][0]["share"] == 5
+    assert CommandRegistry(node.context).call("gateway_list", {})["Gateways"][0]["share"] == 5
     assert node.channel_counters.set_quota(b"north", 3) == 5
     assert node.profiles.remove_member(KEY, did(0), NOW)
     assert not node.enter(8)
@@ -142,7 +142,7 @@ def test_quota_update_is_retried_after_lock_timeout(node):
     members.arena.lock(stripe_at)
     try:
         assert node.channel_counters.set_quota(b"north", 1) == 5
-        assert node.child.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
+        assert node.context.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
     finally:
         members.arena.unlock(stripe_at)
     for share in (1, 4):
@@ -179,7 +179,7 @@ def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
     node.channel_counters.set_quota(b"north", 5)
     unlimited = {"north": {"uri": "sip:192.0.2.50"}}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": unlimited})}
-    node.child.config = node.child.config.model_copy(update={"gateways": sets})
+    node.context.config = node.context.config.model_copy(update={"gateways": sets})
     trunks = node.channel_counters.gateway_usage(NO_DEPARTED_NODES)
     assert trunks is not None
     assert trunks[b"north"].max_calls == UNLIMITED_QUOTA
@@ -197,7 +197,7 @@ def test_load_balancer_resources_have_separate_quotas(node):
     assert [*entry.resource_limits.values()] == [4, 2]
     for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
         assert node.members.join(GATEWAY_CALLS_PROFILE + b"\0" + name, did(number), 7, 0, NOW)
-    resources = gateways.GatewayCommands(node.child)._format_resources(entry)
+    resources = gateways.GatewayCommands(node.context)._format_resources(entry)
     assert {resource["name"]: resource["load"] for resource in resources} == {
         "pstn": 2,
         "transcoding": 1,
@@ -281,14 +281,14 @@ KEPT = {
 class Site:
     """One node with its own gateway table, on top of the shared gateway state."""
 
-    def __init__(self, child: ChildProcessContext, node: int, site: str) -> None:
-        self.child = copy.copy(child)
+    def __init__(self, context: ChildProcessContext, node: int, site: str) -> None:
+        self.context = copy.copy(context)
         self.table = GatewayTable.create(None, 8)
         self.table.find_or_allocate_row(b"north", 1)
-        self.child.tables = replace(child.tables, gateways=self.table)
-        name = child.config.node.model_copy(update={"id": node, "site": site})
-        self.child.config = child.config.model_copy(update={"node": name, "gateways": KEPT})
-        self.timekeeper = GatewayHealthMonitor(self.child)
+        self.context.tables = replace(context.tables, gateways=self.table)
+        name = context.config.node.model_copy(update={"id": node, "site": site})
+        self.context.config = context.config.model_copy(update={"node": name, "gateways": KEPT})
+        self.timekeeper = GatewayHealthMonitor(self.context)
         self.seconds = 0
 
     def tick(self) -> int:
@@ -303,16 +303,16 @@ class Site:
         )
 
     def listed(self, name: str) -> object:
-        return CommandRegistry(self.child).call("gateway_list", {})["Gateways"][0][name]
+        return CommandRegistry(self.context).call("gateway_list", {})["Gateways"][0][name]
 
 
 @pytest.fixture
-def berlin(child: ChildProcessContext) -> Site:
-    return Site(child, 1, "berlin")
+def berlin(context: ChildProcessContext) -> Site:
+    return Site(context, 1, "berlin")
 
 
-def test_health_check_result_applies_to_its_site(child, berlin):
-    neighbour, munich = Site(child, 2, "berlin"), Site(child, 3, "munich")
+def test_health_check_result_applies_to_its_site(context, berlin):
+    neighbour, munich = Site(context, 2, "berlin"), Site(context, 3, "munich")
     assert [site.tick() for site in (berlin, neighbour, munich)] == [0, 0, 0]
     berlin.find(down=True)
     assert [site.tick() for site in (berlin, neighbour, munich)] == [1, 1, 0]
@@ -327,7 +327,7 @@ def test_health_check_result_applies_to_its_site(child, berlin):
     assert munich.listed("other_sites") == {"berlin": "up"}
     munich.find(down=True)
     assert munich.tick() == 1
-    assert Site(child, 4, "kiel").listed("other_sites") == {"berlin": "up", "munich": "down"}
+    assert Site(context, 4, "kiel").listed("other_sites") == {"berlin": "up", "munich": "down"}
 
 
 def test_gateway_with_non_utf_8_reason_is_listed(berlin):
@@ -337,29 +337,29 @@ def test_gateway_with_non_utf_8_reason_is_listed(berlin):
     assert berlin.listed("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
 
 
-def test_disabled_gateway_is_shown_before_any_worker_has_noticed(child, berlin):
-    CommandRegistry(berlin.child).call("dr_gw_status", ["north", "0"])
-    assert not Site(child, 2, "munich").listed("enabled")
+def test_disabled_gateway_is_shown_before_any_worker_has_noticed(context, berlin):
+    CommandRegistry(berlin.context).call("dr_gw_status", ["north", "0"])
+    assert not Site(context, 2, "munich").listed("enabled")
 
 
-def test_node_without_gateways_does_not_claim_health_checks(child, berlin):
+def test_node_without_gateways_does_not_claim_health_checks(context, berlin):
     """Otherwise a node of the same site with a higher ID would leave the checks to it."""
-    berlin.child.config = berlin.child.config.model_copy(update={"gateways": {}})
+    berlin.context.config = berlin.context.config.model_copy(update={"gateways": {}})
     berlin.tick()
     assert not [
-        *GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
+        *GatewayStateStore(context.tables.destinations, 9, HybridClock()).records_of_kind(
             RECORD_KIND_NODE_SITE
         )
     ]
 
 
-def test_timekeeper_publishes_site_with_wall_clock_version(child, berlin):
+def test_timekeeper_publishes_site_with_wall_clock_version(context, berlin):
     ended = [os.eventfd(number) for number in (1, 0)]
-    berlin.child.stop_fd, berlin.child.supervisor_liveness_fd = ended
-    os.eventfd_write(berlin.child.wakeup_fd, 1)  # a wakeup is pending as well
+    berlin.context.stop_fd, berlin.context.supervisor_liveness_fd = ended
+    os.eventfd_write(berlin.context.wakeup_fd, 1)  # a wakeup is pending as well
     before_s = int(time.time())
-    assert timekeeper(berlin.child) == 0
-    (fact,) = GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
+    assert timekeeper(berlin.context) == 0
+    (fact,) = GatewayStateStore(context.tables.destinations, 9, HybridClock()).records_of_kind(
         RECORD_KIND_NODE_SITE
     )
     assert (
@@ -369,28 +369,28 @@ def test_timekeeper_publishes_site_with_wall_clock_version(child, berlin):
         os.close(fd)
 
 
-def test_restarted_node_resumes_known_gateway_state(child, berlin, lines):
+def test_restarted_node_resumes_known_gateway_state(context, berlin, lines):
     berlin.tick()
     berlin.find(down=True)
     berlin.tick()
     for node, source in ((1, "this node, before its restart"), (2, "another node")):
-        assert Site(child, node, "berlin").tick() == 1
+        assert Site(context, node, "berlin").tick() == 1
         assert (
             f'gateway is down gateway=north reason="no answer" found_by="{source}"' in lines.pop()
         )
-    other = Site(child, 2, "berlin")
+    other = Site(context, 2, "berlin")
     other.tick(), berlin.find(down=False), berlin.tick(), other.tick()
     assert "gateway is up again gateway=north" in lines[-1]
 
 
-def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
-    history = EventHistoryWriter(berlin.child)
+def test_gateway_state_change_is_recorded_in_history_once(context, berlin):
+    history = EventHistoryWriter(berlin.context)
     history.tick(0.0, WALL)
-    berlin.timekeeper = GatewayHealthMonitor(berlin.child, history)
+    berlin.timekeeper = GatewayHealthMonitor(berlin.context, history)
     for down in (True, False):
         berlin.find(down)
         berlin.tick(), berlin.tick()
-    match = History.open_shared(str(child.config.node.runtime_dir / EVENT_HISTORY_FILE)).search(
+    match = History.open_shared(str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)).search(
         b"north", 9
     )
     assert [
@@ -401,19 +401,19 @@ def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
     ]
 
 
-def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
+def test_first_live_node_of_site_or_tag_holder_sends_pings(context):
     page, status = (
         SharedClusterState.create(None, 2, ["vip"]),
         SharedByteString.create(None, 1 << 16),
     )
-    child.tables = replace(child.tables, cluster=page, cluster_status=status)
-    sites = [Site(child, *node) for node in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
+    context.tables = replace(context.tables, cluster=page, cluster_status=status)
+    sites = [Site(context, *node) for node in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     results = []
     sites[1].tick()
     assert sites[1].timekeeper._this_node_sends_pings, (
         "pings until the clusterer has reported a state"
     )
-    sites[1] = Site(child, 12, "berlin")
+    sites[1] = Site(context, 12, "berlin")
     for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
         clusters = [{"status": {"peers": subset}} for subset in (peers[:1], peers[1:])]
@@ -429,7 +429,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
             ], "only the pinging node sends pings"
     assert results[1:] == [[True, False, True], [True, True, True]]
     first = sites[0]
-    first.child.config = with_setting(first.child.config, "dialog", "sharing_tag", "vip")
+    first.context.config = with_setting(first.context.config, "dialog", "sharing_tag", "vip")
     first.tick()
     assert not first.timekeeper._this_node_sends_pings
     page.set_sharing_tag_state(b"vip", 1, active=True)
@@ -464,7 +464,7 @@ def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
     assert accepted == [False]
 
 
-def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
+def test_each_gateway_with_a_row_is_pinged_and_published(context, monkeypatch):
     """Each ping has a unique Call-ID, across nodes and restarts."""
     pings: list[bytes] = []
     monkeypatch.setattr(
@@ -475,13 +475,13 @@ def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
     sets = {name: GatewaySetSettings(members=each) for name, each in members.items()}
     names, results = (b"north", b"south"), []
     for node, now in ((1, 60.0), (2, 60.0), (2, 61.0)):
-        site, table = Site(child, node, "berlin"), GatewayTable.create(None, 2)
-        site.child.tables = replace(child.tables, gateways=table)
-        site.child.config = site.child.config.model_copy(update={"gateways": sets})
+        site, table = Site(context, node, "berlin"), GatewayTable.create(None, 2)
+        site.context.tables = replace(context.tables, gateways=table)
+        site.context.config = site.context.config.model_copy(update={"gateways": sets})
         rows = [table.find_or_allocate_row(name, 2**32 - 1) for name in names]
         for row in rows if node == 1 else ():
             health.set_gateway_health(table, row, True, b"no answer", WALL)
-        GatewayHealthMonitor(site.child).tick(now, WALL)
+        GatewayHealthMonitor(site.context).tick(now, WALL)
         results += [table.read_u32(row, IS_DOWN_FIELD) for row in rows]
     call_ids, gateways = zip(*(ping.split(b"\0") for ping in pings), strict=True)
     assert (len({*call_ids}), gateways, results) == (6, names * 3, [1] * 6)
@@ -539,9 +539,9 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     """Trunk registration waits as well."""
     north = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
     sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
-    berlin.child.config = berlin.child.config.model_copy(update={"gateways": sets})
+    berlin.context.config = berlin.context.config.model_copy(update={"gateways": sets})
     flow, row, pings = SimpleNamespace(state=0), berlin.table.find_row(b"north"), []
-    berlin.child.stream_tables = SimpleNamespace(
+    berlin.context.stream_tables = SimpleNamespace(
         flow_tables=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
     )
     for flow.state in (0, STREAMS_PROCESS_ACCEPTING, 0):
@@ -555,8 +555,8 @@ def test_no_pings_until_streams_process_is_ready(berlin):
         )
     assert pings == [(0, False), (1, True), (2, True)]
     assert berlin.table.read_u64(row, REGISTERED_AT_FIELD) == WALL // 1_000 + 124
-    berlin.child.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
-    berlin.child.config = with_setting(berlin.child.config, "dialog", "sharing_tag", "vip")
+    berlin.context.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
+    berlin.context.config = with_setting(berlin.context.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
     results = (
@@ -566,8 +566,8 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     assert results == (2, STATE_NOT_REGISTERED), "a standby node sends nothing either"
 
 
-def test_state_change_is_published_again_after_lock_timeout(child, berlin):
-    neighbour, facts = Site(child, 2, "berlin"), child.tables.destinations
+def test_state_change_is_published_again_after_lock_timeout(context, berlin):
+    neighbour, facts = Site(context, 2, "berlin"), context.tables.destinations
     berlin.tick(), berlin.find(down=True)
     stripes = range(facts.lock_stripe_mask + 1)
     for number in stripes:
@@ -575,21 +575,21 @@ def test_state_change_is_published_again_after_lock_timeout(child, berlin):
     berlin.tick()
     for number in stripes:
         facts.arena.unlock(facts.stripe_lock_offset(number))
-    assert child.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
+    assert context.tables.process_table.counter_total(LOCK_TIMEOUTS) == 1
     assert [site.tick() for site in (neighbour, berlin, neighbour)] == [0, 1, 1]
 
 
-def test_enable_command_applies_until_configured_state_changes(child):
-    states = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
+def test_enable_command_applies_until_configured_state_changes(context):
+    states = GatewayStateStore(context.tables.destinations, LOCAL_NODE, HybridClock())
     for before, expected, now in product((True, False), repeat=3):
         set_enabled_override(GatewayEntry("north", "", before), expected, states, WALL)
         results = is_gateway_enabled(GatewayEntry("north", "", now), states)
         assert results == (expected if now == before else now)
 
 
-def test_command_superseded_by_configuration_does_not_return(child):
-    states = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
-    timekeeper, table, results = GatewayHealthMonitor(child), child.tables.gateways, []
+def test_command_superseded_by_configuration_does_not_return(context):
+    states = GatewayStateStore(context.tables.destinations, LOCAL_NODE, HybridClock())
+    timekeeper, table, results = GatewayHealthMonitor(context), context.tables.gateways, []
     row = table.find_or_allocate_row(b"north", NOW)
     steps = [
         (True, False),
@@ -602,7 +602,7 @@ def test_command_superseded_by_configuration_does_not_return(child):
     for index, (configured, command) in enumerate(steps):
         members = {"north": {"uri": "sip:192.0.2.50", "enabled": configured}}
         sets = {"a": GatewaySetSettings.model_validate({"probe": 0, "members": members})}
-        child.config = child.config.model_copy(update={"gateways": sets})
+        context.config = context.config.model_copy(update={"gateways": sets})
         if command is not None:
             set_enabled_override(GatewayEntry("north", "", configured), command, states, WALL)
         timekeeper.tick(60.0 * index, WALL)
@@ -610,9 +610,9 @@ def test_command_superseded_by_configuration_does_not_return(child):
     assert results == [False, False, True, False, False, True]
 
 
-def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
-    states = GatewayStateStore(child.tables.destinations, LOCAL_NODE, HybridClock())
-    source = GatewayDefinitionSource(Path(), child.tables.gateways)
+def test_carrier_command_is_superseded_too_and_truncated_one_ignored(context):
+    states = GatewayStateStore(context.tables.destinations, LOCAL_NODE, HybridClock())
+    source = GatewayDefinitionSource(Path(), context.tables.gateways)
     source.table_data = {"carriers": {name: [False, False, "", []] for name in "ab"}}
     set_enabled_override(GatewayEntry("#a", "", True), False, states, WALL)
     states.write_state(RECORD_KIND_ADMIN_STATE, b"#b", b"\1", WALL)
@@ -667,8 +667,8 @@ def config(tmp_path: Path) -> Config:
 class Storage:
     """Fake storage process that finishes a load in progress, then one load per request."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.table, self.queries = child.tables.gateways, 1
+    def __init__(self, context: ChildProcessContext) -> None:
+        self.table, self.queries = context.tables.gateways, 1
         self.table.set_loading_from_db(True)
 
     def put(self, _query: bytes) -> bool:
@@ -683,24 +683,24 @@ class Storage:
             self.table.set_loading_from_db(False)
 
 
-def test_reload_is_not_satisfied_by_earlier_load(child, monkeypatch):
-    storage = Storage(child)
+def test_reload_is_not_satisfied_by_earlier_load(context, monkeypatch):
+    storage = Storage(context)
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
-    commands = gateways.GatewayCommands(child)
+    commands = gateways.GatewayCommands(context)
     assert commands.ds_reload() == commands.reg_reload() == "OK"
-    assert child.tables.gateways.snapshot_generation == 3
+    assert context.tables.gateways.snapshot_generation == 3
     for field in ("aor", "contact", "registrar"):
         with pytest.raises(CommandError, match="No such registrant in database"):
             commands.reg_reload(**{field: "sip:x"})
 
 
-def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypatch):
-    child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
+def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(context, monkeypatch):
+    context.tables = replace(context.tables, gateways=GatewayTable.create(None, 1))
     # so that no other gateway takes its row
-    child.tables.gateways.find_or_allocate_row(b"north", 2**32 - 1)
-    child.config = child.config.model_copy(update={"gateways": child.config.gateways | SETS})
-    storage, commands, results = Storage(child), gateways.GatewayCommands(child), []
+    context.tables.gateways.find_or_allocate_row(b"north", 2**32 - 1)
+    context.config = context.config.model_copy(update={"gateways": context.config.gateways | SETS})
+    storage, commands, results = Storage(context), gateways.GatewayCommands(context), []
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: storage.beat())
     for order in (lambda: commands.lb_resize("north", "calls", 3), commands.lb_reload):
@@ -733,7 +733,7 @@ def test_gateway_is_pinged_when_no_traffic_shows_its_state(
     node, entry, interval, down, last_response_s, expected
 ):
     timekeeper, north = (
-        GatewayHealthMonitor(node.child),
+        GatewayHealthMonitor(node.context),
         GatewayEntry("north", "sip:192.0.2.50", **entry),
     )
     node.gateways.write_u64(node.row, LAST_RESPONSE_AT_FIELD, last_response_s * 1_000)

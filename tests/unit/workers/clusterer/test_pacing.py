@@ -25,7 +25,7 @@ from workers.clusterer.process import (
 
 
 def poll_times(pacing: ReplicationLoopPacer, requested_at: list[int]) -> list[int]:
-    """Return the times at which polls run when they are requested at the times in `requested_at`."""
+    """Return the times at which polls run if they are requested at these times."""
     times: list[int] = []
     for time_ms in requested_at:
         now = max(time_ms, pacing.next_tick_at, times[-1] if times else 0)

@@ -50,9 +50,9 @@ class Node:
         """Start the clusterer's tag watch on the existing cluster page."""
         self.location = SimpleNamespace(gauge_total=0, capacity=1_000, count=0)
         tables = SimpleNamespace(cluster=self.page, location=self.location, dialogs=self.dialogs)
-        child = SimpleNamespace(tables=tables, config=self.config, log=self.log)
+        context = SimpleNamespace(tables=tables, config=self.config, log=self.log)
         self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
-        self.watch = SharingTagManager(cast(ChildProcessContext, child), self.clusters)
+        self.watch = SharingTagManager(cast(ChildProcessContext, context), self.clusters)
 
     def tick(self) -> bool:
         return self.watch.tick(self.trio.now, WALL + self.trio.now)

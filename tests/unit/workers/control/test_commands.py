@@ -45,8 +45,8 @@ LEFT = {**ADD, "expires": 600}
 
 
 @pytest.fixture
-def commands(child: ChildProcessContext) -> CommandRegistry:
-    return CommandRegistry(child)
+def commands(context: ChildProcessContext) -> CommandRegistry:
+    return CommandRegistry(context)
 
 
 def command_error(commands: CommandRegistry, name: str, params: Any) -> tuple[int, str]:
@@ -55,9 +55,9 @@ def command_error(commands: CommandRegistry, name: str, params: Any) -> tuple[in
     return caught.value.code, str(caught.value)
 
 
-def test_ul_add_makes_this_node_the_contact_origin(commands, child):
+def test_ul_add_makes_this_node_the_contact_origin(commands, context):
     commands.call("ul_add", LEFT)
-    payload, _ = child.tables.location.read_with_commit_stamp(b"alice@example.com")
+    payload, _ = context.tables.location.read_with_commit_stamp(b"alice@example.com")
     assert [binding.origin for binding in decode(payload)] == [7]
 
 
@@ -65,26 +65,29 @@ def test_ul_add_makes_this_node_the_contact_origin(commands, child):
     ("name", "params"),
     [("ul_add", LEFT), ("ul_rm_contact", ADD), ("ul_rm", ["location", "alice"])],
 )
-def test_binding_changed_by_command_gets_current_version(child, name, params):
+def test_binding_changed_by_command_gets_current_version(context, name, params):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
-    child.config = child.config.model_copy(update={"cluster": ClusterSettings.model_validate(pair)})
+    context.config = context.config.model_copy(
+        update={"cluster": ClusterSettings.model_validate(pair)}
+    )
     began_ms, phone = wall_ms(), Binding(ADD["contact"].encode())
-    child.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
-    CommandRegistry(child).call(name, params)
-    stored = decode(child.tables.location.read(b"alice@example.com"))
+    context.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
+    CommandRegistry(context).call(name, params)
+    stored = decode(context.tables.location.read(b"alice@example.com"))
     assert max(version_milliseconds(binding.version) for binding in stored) >= began_ms
     is_current = [
-        HistoryEvent.decode(data).at_ms >= began_ms for *_, data in child.tables.events.pop_batch(9)
+        HistoryEvent.decode(data).at_ms >= began_ms
+        for *_, data in context.tables.events.pop_batch(9)
     ]
     assert is_current == [True] * (name != "ul_add")
 
 
 @pytest.mark.parametrize("host", ["192.0.2.10", "[2001:db8::1]"])
-def test_default_domain_is_first_listen_address(child, host):
-    node = with_setting(child.config, "node", "domains", ())
-    child.config = with_setting(node, "listen", "udp", (parse_endpoint(f"{host}:5060"),))
-    CommandRegistry(child).call("ul_add", {**LEFT, "aor": "alice"})
-    assert child.tables.location.read(b"alice@" + host.encode())
+def test_default_domain_is_first_listen_address(context, host):
+    node = with_setting(context.config, "node", "domains", ())
+    context.config = with_setting(node, "listen", "udp", (parse_endpoint(f"{host}:5060"),))
+    CommandRegistry(context).call("ul_add", {**LEFT, "aor": "alice"})
+    assert context.tables.location.read(b"alice@" + host.encode())
 
 
 @pytest.mark.parametrize(
@@ -130,24 +133,26 @@ def test_non_numeric_parameter_is_rejected(argument):
         invoke_command(example, {"value": argument})
 
 
-def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child):
+def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, context):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
-        child.tables.pipes.check_request(name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms())
+        context.tables.pipes.check_request(name, limit, ALGORITHM_CPU_FEEDBACK, monotonic_ms())
     for _ in range(2):
-        SystemLoadSampler(child).update_feedback_rate_limits(0.6, monotonic_ms())
+        SystemLoadSampler(context).update_feedback_rate_limits(0.6, monotonic_ms())
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
 
 
-def test_corrupt_aor_is_listed_without_contacts(commands, child):
-    child.tables.location.commit(b"a@example.com", 0, b"?", 2**31, 1)
+def test_corrupt_aor_is_listed_without_contacts(commands, context):
+    context.tables.location.commit(b"a@example.com", 0, b"?", 2**31, 1)
     assert commands.call("ul_show_contact", ["location", "a"])["Contacts"] == []
     (domain,) = commands.call("ul_dump", [])["Domains"]
     assert domain["AORs"] == [{"AOR": "a@example.com", "Contacts": []}]
 
 
-def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
-    child.tables.process_table.claim_row(FIRST_WORKER_PROCESS_TABLE_ROW, 50, "udp worker 1", 1_001)
-    child.tables.worker_table.init_slot(0, 2, WorkerCommand.SERVE)
+def test_ps_shows_no_draining_calls_for_new_worker(commands, context):
+    context.tables.process_table.claim_row(
+        FIRST_WORKER_PROCESS_TABLE_ROW, 50, "udp worker 1", 1_001
+    )
+    context.tables.worker_table.init_slot(0, 2, WorkerCommand.SERVE)
     worker = commands.call("ps", [])["Processes"][-1]
     assert (worker["Generation"], "Calls" in worker) == (2, False)
 
@@ -164,9 +169,9 @@ def test_trace_parameters_are_limited_to_256_characters(commands):
     )
 
 
-def test_commands_fail_until_process_has_published_status(commands, child):
+def test_commands_fail_until_process_has_published_status(commands, context):
     assert command_error(commands, "db_status", []) == (500, "No database is in use")
-    page = child.tables.cluster_status = SharedByteString.create(None, 1 << 16)
+    page = context.tables.cluster_status = SharedByteString.create(None, 1 << 16)
     assert command_error(commands, "clusterer_list", []) == (
         500,
         "The clusterer process is not responding",
@@ -175,9 +180,9 @@ def test_commands_fail_until_process_has_published_status(commands, child):
     assert commands.call("clusterer_list_shtags", []) == [1, 2]
 
 
-def test_waiting_for_another_process_does_not_spin(child):
+def test_waiting_for_another_process_does_not_spin(context):
     polls: list[int] = []
-    assert CommandGroup(child)._poll_until(lambda: polls.append(1), 0.004) is None
+    assert CommandGroup(context)._poll_until(lambda: polls.append(1), 0.004) is None
     assert len(polls) <= 1
 
 
@@ -222,8 +227,8 @@ def test_exited_process_reports_no_memory():
     assert read_private_memory_stats(pid) == {}
 
 
-def test_slow_messages_is_derived_from_latency_histogram(commands, child):
-    row = child.tables.process_table.counters(3)
+def test_slow_messages_is_derived_from_latency_histogram(commands, context):
+    row = context.tables.process_table.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
         row.add(
             measures.PROCESSING_TIME_COLUMN + kind * measures.COLUMNS_PER_HISTOGRAM + step, count
@@ -266,17 +271,17 @@ def test_opensips_4_command_names_are_supported(commands):
     assert (set(OPENSIPS_4_NAMES.split()) <= set(names), names) == (True, sorted(names))
 
 
-def test_log_level_applies_to_processes_started_later(commands, child):
+def test_log_level_applies_to_processes_started_later(commands, context):
     commands.call("log_level", ["debug"])
-    assert child.log_levels.get_level(9) == 4
+    assert context.log_levels.get_level(9) == 4
 
 
-def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
+def test_command_stops_waiting_when_server_shuts_down(context, monkeypatch):
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: child.tables.worker_table.set_stopping()
+        ChildProcessContext, "heartbeat", lambda _: context.tables.worker_table.set_stopping()
     )
     polls: list[int] = []
-    assert CommandGroup(child)._poll_until(lambda: polls.append(1), 60.0) is None
+    assert CommandGroup(context)._poll_until(lambda: polls.append(1), 60.0) is None
     assert polls == [1]
 
 
@@ -302,16 +307,16 @@ def handle_line(endpoint: JsonRpcServer, line: bytes) -> bytes:
         (orjson.dumps({**REQUEST, "method": "auth_show"}), -32_602),
     ],
 )
-def test_json_rpc_errors(child, line, code):
-    response = handle_line(JsonRpcServer(child), line)
+def test_json_rpc_errors(context, line, code):
+    response = handle_line(JsonRpcServer(context), line)
     assert response.endswith(b"\n")
     error = orjson.loads(response)["error"]
     assert error["code"] == code
     assert ("`help` lists" in error.get("data", "")) == (code in (-32_601, -32_602))
 
 
-def test_json_rpc_single_and_batch_requests(child):
-    endpoint = JsonRpcServer(child)
+def test_json_rpc_single_and_batch_requests(context):
+    endpoint = JsonRpcServer(context)
     response = orjson.loads(handle_line(endpoint, orjson.dumps(REQUEST)))
     assert (response["jsonrpc"], response["id"]) == ("2.0", 1)
     assert "ul_dump" in response["result"]
@@ -333,46 +338,48 @@ def test_json_rpc_single_and_batch_requests(child):
     ]
 
 
-def test_after_a_reload_commands_know_the_new_domains(child):
-    endpoint, params = JsonRpcServer(child), ["location", "alice@new.example"]
+def test_after_a_reload_commands_know_the_new_domains(context):
+    endpoint, params = JsonRpcServer(context), ["location", "alice@new.example"]
     endpoint.commands.call("ul_add", LEFT)
     assert command_error(endpoint.commands, "ul_show_contact", params) == (404, "AOR not found")
-    child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
-    child.prepare_reload(child)()
+    context.config = with_setting(context.config, "node", "domains", ("example.com", "new.example"))
+    context.prepare_reload(context)()
     result = endpoint.commands.call("ul_show_contact", params)
     assert result["AOR"] == "alice@example.com", (
         "without authentication, all domains are equivalent"
     )
 
 
-def test_command_wakes_change_ring_readers(child):
-    reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
-    child.change_ring_reader_waker = ChangeRingReaderWaker(changes, [reader])
+def test_command_wakes_change_ring_readers(context):
+    reader, changes = os.eventfd(0, os.EFD_NONBLOCK), context.tables.changes
+    context.change_ring_reader_waker = ChangeRingReaderWaker(changes, [reader])
     assert changes.request_reader_wakeup(0, changes.head_position)
-    handle_line(JsonRpcServer(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
+    handle_line(
+        JsonRpcServer(context), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT})
+    )
     assert os.eventfd_read(reader) == 1
     os.close(reader)
 
 
-def test_oversized_batch_response_is_an_error(child, monkeypatch):
+def test_oversized_batch_response_is_an_error(context, monkeypatch):
     monkeypatch.setattr(control, "MAX_RESPONSE_BYTES", 1_000)
-    response = orjson.loads(handle_line(JsonRpcServer(child), orjson.dumps([3] * 20)))
+    response = orjson.loads(handle_line(JsonRpcServer(context), orjson.dumps([3] * 20)))
     assert response["error"]["message"] == "Response too long: send the requests separately"
 
 
-def test_exception_in_command_returns_json_rpc_error(child, lines):
-    endpoint = JsonRpcServer(child)
+def test_exception_in_command_returns_json_rpc_error(context, lines):
+    endpoint = JsonRpcServer(context)
     endpoint.commands._commands["ps"] = runs_inline(lambda: 1 / 0)
     response = orjson.loads(handle_line(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
     assert response["error"]["code"] == -32_603
     assert response["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
     endpoint.commands._commands["ps"] = runs_inline(
-        lambda: load_config(child.config.path.parent / "none")
+        lambda: load_config(context.config.path.parent / "none")
     )
     response = orjson.loads(handle_line(endpoint, rpc_request("ps", 7)))
     assert (response["id"], response["error"]["code"]) == (7, 500)
-    assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 0
+    assert context.tables.process_table.counter_total(counters.TABLE_FULL) == 0
 
 
 def rpc_request(name: str, number: int) -> bytes:
@@ -390,18 +397,18 @@ def test_commands_that_scan_tables_run_in_a_fork(commands):
     assert not commands.can_run_without_fork("nope")
 
 
-def test_slow_command_does_not_block_others(child, monkeypatch):
+def test_slow_command_does_not_block_others(context, monkeypatch):
     forks, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
-    endpoint = JsonRpcServer(child)
+    endpoint = JsonRpcServer(context)
     read, write = os.pipe()
 
     def wait() -> str:
-        child.heartbeat()  # must do nothing in a fork: the parent sends the heartbeat
+        context.heartbeat()  # must do nothing in a fork: the parent sends the heartbeat
         return os.read(read, 10).decode()
 
     endpoint.commands._commands["wait"] = wait
-    beaten = child.tables.process_table.read_row(child.process_row).last_heartbeat_at
+    beaten = context.tables.process_table.read_row(context.process_row).last_heartbeat_at
 
     async def scenario() -> None:
         waits = [
@@ -419,13 +426,13 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
         assert waits == []
 
     asyncio.run(scenario())
-    assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at == beaten
+    assert context.tables.process_table.read_row(context.process_row).last_heartbeat_at == beaten
     for fd in (read, write):
         os.close(fd)
 
 
-def test_killed_fork_returns_internal_error(child):
-    endpoint = JsonRpcServer(child)
+def test_killed_fork_returns_internal_error(context):
+    endpoint = JsonRpcServer(context)
     endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
     response = orjson.loads(handle_line(endpoint, rpc_request("die", 1)))
     assert (response["id"], response["error"]["code"]) == (1, -32_603)
@@ -436,8 +443,8 @@ def test_killed_fork_returns_internal_error(child):
     )
 
 
-def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
-    endpoint, pids = JsonRpcServer(child), []
+def test_fork_is_killed_if_pidfd_open_fails(context, monkeypatch):
+    endpoint, pids = JsonRpcServer(context), []
     monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
     assert (
         orjson.loads(handle_line(endpoint, rpc_request("ul_dump", 1)))["error"]["code"] == -32_603
@@ -446,8 +453,8 @@ def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
         os.waitpid(pids[0], os.WNOHANG)
 
 
-def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
-    endpoint, descriptors = JsonRpcServer(child), os.listdir("/proc/self/fd")
+def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
+    endpoint, descriptors = JsonRpcServer(context), os.listdir("/proc/self/fd")
     endpoint.commands._commands |= {
         "who": lambda: [os.getpid(), os.nice(0)],
         "hang": lambda: signal.pause(),
@@ -474,30 +481,34 @@ def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
     assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
 
 
-def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
-    path = child.config.node.runtime_dir / "control.sock"
+def test_pending_command_is_answered_during_shutdown(context, monkeypatch):
+    path = context.config.node.runtime_dir / "control.sock"
     path.touch()  # stale socket of a killed process
-    child.stop_fd, child.supervisor_liveness_fd, mask = os.eventfd(0), os.eventfd(0), os.umask(0o22)
+    context.stop_fd, context.supervisor_liveness_fd, mask = (
+        os.eventfd(0),
+        os.eventfd(0),
+        os.umask(0o22),
+    )
 
     def beat(_: ChildProcessContext) -> None:
         assert (path.stat().st_mode & 0o777, os.umask(mask)) == (0o660, 0o22)
         client.connect(str(path))
         client.sendall(rpc_request("ul_dump", 5))
-        os.eventfd_write(child.supervisor_liveness_fd, 1)
+        os.eventfd_write(context.supervisor_liveness_fd, 1)
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: None)
 
     monkeypatch.setattr(ChildProcessContext, "heartbeat", beat)
     monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
     with socket.socket(socket.AF_UNIX) as client:
         descriptors = {*os.listdir("/proc/self/fd")}
-        assert control.run(child) == 0
+        assert control.run(context) == 0
         assert {*os.listdir("/proc/self/fd")} <= descriptors
         assert orjson.loads(client.recv(999, socket.MSG_DONTWAIT))["id"] == 5
     assert not path.exists()
-    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
+    os.close(context.stop_fd), os.close(context.supervisor_liveness_fd)
 
 
-def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkeypatch):
+def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(context, monkeypatch):
     command = rpc_request("ul_dump", 5)
     post = b"POST /mi HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (len(command), command)
     with ExitStack() as stack:
@@ -508,36 +519,36 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
             clients.append(stack.enter_context(socket.create_connection(listener.getsockname())))
             clients[-1].sendall(request)
         monkeypatch.setattr("workers.control.http_endpoint._listen", lambda at: listeners[at.port])
-        child.config = with_setting(
-            child.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090")
+        context.config = with_setting(
+            context.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090")
         )
-        child.config = with_setting(
-            child.config, "control", "http", parse_endpoint("127.0.0.1:8888")
+        context.config = with_setting(
+            context.config, "control", "http", parse_endpoint("127.0.0.1:8888")
         )
-        child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
+        context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
         wakeups = [
-            child.stop_fd,
-            child.wakeup_fd,
+            context.stop_fd,
+            context.wakeup_fd,
         ]  # signalled on the second and the first heartbeat
         monkeypatch.setattr(
             ChildProcessContext, "heartbeat", lambda _: os.eventfd_write(wakeups.pop(), 1)
         )
         monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600.0)
         monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
-        assert control.run(child) == 0
+        assert control.run(context) == 0
         assert [each.fileno() for each in listeners.values()] == [-1, -1]
         assert [client.recv(12) for client in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
-    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
+    os.close(context.stop_fd), os.close(context.supervisor_liveness_fd)
 
 
-def test_full_table_is_reported_and_counted(child):
-    commands, endpoint = CommandRegistry(child), JsonRpcServer(child)
-    for number in range(child.tables.location.capacity):
+def test_full_table_is_reported_and_counted(context):
+    commands, endpoint = CommandRegistry(context), JsonRpcServer(context)
+    for number in range(context.tables.location.capacity):
         commands.call("ul_add", {**ADD, "aor": f"u{number}@example.com", "expires": 600})
     request = {"jsonrpc": "2.0", "id": 1, "method": "ul_add", "params": {**ADD, "expires": 600}}
     response = orjson.loads(handle_line(endpoint, orjson.dumps(request)))
     assert "holds its 1000 records" in response["error"]["message"]
-    assert child.tables.process_table.counter_total(counters.TABLE_FULL) == 1
+    assert context.tables.process_table.counter_total(counters.TABLE_FULL) == 1
 
 
 @pytest.mark.parametrize(
@@ -558,25 +569,25 @@ def test_trailing_parameters_may_be_given_by_name(params, expected):
     assert invoke_command(example, params) == expected
 
 
-def test_reset_statistics_keeps_gauges(commands, child):
-    row = child.tables.process_table.counters(3)
+def test_reset_statistics_keeps_gauges(commands, context):
+    row = context.tables.process_table.counters(3)
     row.set(counters.LOAD, 7)
     row.add(counters.TABLE_FULL, 5)
     assert commands.call("reset_statistics", ["all"]) == "OK"
-    slots = child.tables.process_table
+    slots = context.tables.process_table
     assert (slots.counter_total(counters.LOAD), slots.counter_total(counters.TABLE_FULL)) == (7, 0)
 
 
-def test_metrics_endpoint_failure_ends_control_process(child, monkeypatch):
+def test_metrics_endpoint_failure_ends_control_process(context, monkeypatch):
     async def fail(_endpoint: object) -> None:
         # if the failure is missed, exit cleanly instead of hanging
-        os.eventfd_write(child.stop_fd, 1)
+        os.eventfd_write(context.stop_fd, 1)
         raise MemoryError
 
     monkeypatch.setattr(MetricsEndpoint, "serve", fail)
-    child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
+    context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
     metrics = MetricSettings.model_validate({"listen": "127.0.0.1:9090"})
-    child.config = child.config.model_copy(update={"metrics": metrics})
+    context.config = context.config.model_copy(update={"metrics": metrics})
     with pytest.raises(MemoryError):
-        control.run(child)
-    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
+        control.run(context)
+    os.close(context.stop_fd), os.close(context.supervisor_liveness_fd)

@@ -103,8 +103,8 @@ async def send_line(client: socket.socket, line: bytes) -> bytes:
         return b""
 
 
-def test_command_fork_closes_inherited_connections(echo_server, child):
-    forks = ForkRunner(child)
+def test_command_fork_closes_inherited_connections(echo_server, context):
+    forks = ForkRunner(context)
     forks.servers_to_close_in_fork += [
         LimitedConnectionServer("nobody", MAX_CONNECTIONS, echo_server.echo, None),
         echo_server.connections,
@@ -123,16 +123,16 @@ def test_command_fork_closes_inherited_connections(echo_server, child):
     echo_server.open(scenario)
 
 
-def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
+def test_failed_fork_logs_traceback_and_returns_no_result(context, tmp_path):
     def fail(depth: int) -> bytes:
         return (lambda: fail(depth - 1))() if depth else b"%d" % (1 // depth)
 
     def error(event: str, **fields: str) -> None:
         (tmp_path / "log").write_text(f"{event} {fields['error']} {fields['trace']}")
 
-    child.log = SimpleNamespace(error=error)
+    context.log = SimpleNamespace(error=error)
     with pytest.raises(ChildProcessError):
-        asyncio.run(ForkRunner(child).run_in_fork(lambda: fail(12)))
+        asyncio.run(ForkRunner(context).run_in_fork(lambda: fail(12)))
     logged = (tmp_path / "log").read_text()
     assert logged.startswith("command failed ZeroDivisionError")
     assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long traceback is kept"
@@ -289,8 +289,10 @@ def test_finish_times_out_on_client_that_does_not_read(echo_server):
     echo_server.open(lambda: echo_server.connections.shutdown_gracefully(0.0))
 
 
-def test_idle_client_is_closed_and_half_closed_client_is_answered(echo_server, child, monkeypatch):
-    echo_server.connections = JsonRpcServer(child).connections
+def test_idle_client_is_closed_and_half_closed_client_is_answered(
+    echo_server, context, monkeypatch
+):
+    echo_server.connections = JsonRpcServer(context).connections
 
     async def scenario() -> None:
         loop, client = asyncio.get_running_loop(), echo_server.client()
@@ -304,9 +306,9 @@ def test_idle_client_is_closed_and_half_closed_client_is_answered(echo_server, c
     echo_server.open(scenario)
 
 
-def test_active_client_is_kept_unless_it_stops_reading(echo_server, child, monkeypatch):
+def test_active_client_is_kept_unless_it_stops_reading(echo_server, context, monkeypatch):
     monkeypatch.setattr("workers.control.process.MAX_CONNECTIONS", 2)
-    endpoint = JsonRpcServer(child)
+    endpoint = JsonRpcServer(context)
     endpoint.commands._commands["much"] = runs_inline(lambda: "x" * (1 << 20))
     echo_server.connections = endpoint.connections
 
@@ -326,8 +328,8 @@ def test_active_client_is_kept_unless_it_stops_reading(echo_server, child, monke
     echo_server.open(scenario)
 
 
-def test_pipelining_client_does_not_starve_others(echo_server, child):
-    endpoint, received = JsonRpcServer(child), []
+def test_pipelining_client_does_not_starve_others(echo_server, context):
+    endpoint, received = JsonRpcServer(context), []
     endpoint.commands._commands["say"] = runs_inline(lambda: received.append(1) or len(received))
     echo_server.connections, line = (
         endpoint.connections,
@@ -355,8 +357,8 @@ def test_stream_knows_its_source_and_tolerates_reset():
     asyncio.run(scenario())
 
 
-def test_failed_callback_closes_waiting_connections(echo_server, child, lines):
-    endpoint = JsonRpcServer(child)
+def test_failed_callback_closes_waiting_connections(echo_server, context, lines):
+    endpoint = JsonRpcServer(context)
     echo_server.connections = endpoint.connections
 
     async def scenario() -> None:
@@ -531,7 +533,7 @@ def test_overlong_line_is_rejected_immediately(text):
     asyncio.run(scenario())
 
 
-def test_connections_of_banned_source_are_closed(child, monkeypatch):
+def test_connections_of_banned_source_are_closed(context, monkeypatch):
     """New connections are admitted with the settings of the last reload."""
     sources = FloodSourceTable.create(
         None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
@@ -543,9 +545,9 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
     ):
         server.run_iterations()
         process = StreamsProcess.__new__(StreamsProcess)
-        child.tables.flood_sources = sources
-        child.stream_tables = SimpleNamespace(listeners=())
-        process.process_context, process.loop = child, server.loop
+        context.tables.flood_sources = sources
+        context.stream_tables = SimpleNamespace(listeners=())
+        process.process_context, process.loop = context, server.loop
         process.enforce_bans()
         assert len(server.loop.connections) == 2
         now_ms = int(1_000 * server.loop.now)
@@ -561,23 +563,23 @@ def test_connections_of_banned_source_are_closed(child, monkeypatch):
         process.enforce_bans()
         assert server.loop.connection_limiter.banned_sources == frozenset(), "the ban has expired"
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
-            child.config = with_setting(child.config, "streams", name, value)
-        process.prepare_reload(child)()
+            context.config = with_setting(context.config, "streams", name, value)
+        process.prepare_reload(context)()
         assert server.loop.connection_limiter.limits.max_connections_per_source == 3
         assert server.loop.handshaker.origins == ("https://phone.test",)
 
 
-def test_exiting_streams_process_invalidates_its_flows(child):
+def test_exiting_streams_process_invalidates_its_flows(context):
     with harness() as server:
         process = StreamsProcess.__new__(StreamsProcess)
-        process.process_context, process.loop, process.flows = child, server.loop, server.flows
-        process.dispatcher = WorkerDispatcher(child)
-        child.supervisor_liveness_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
+        process.process_context, process.loop, process.flows = context, server.loop, server.flows
+        process.dispatcher = WorkerDispatcher(context)
+        context.supervisor_liveness_fd, context.stop_fd = os.eventfd(0), os.eventfd(1)
         assert (process.serve(), server.flows.state) == (0, STREAMS_PROCESS_STOPPED)
-        assert process.dispatcher.seen_worker_table_version == child.tables.worker_table.version, (
-            "it has read the current worker table"
-        )
-        for fd in (child.supervisor_liveness_fd, child.stop_fd):
+        assert (
+            process.dispatcher.seen_worker_table_version == context.tables.worker_table.version
+        ), "it has read the current worker table"
+        for fd in (context.supervisor_liveness_fd, context.stop_fd):
             os.close(fd)
 
 

@@ -45,8 +45,8 @@ def config(config: Config) -> Config:
 class Storage:
     """Fake storage process that responds immediately by updating its status page."""
 
-    def __init__(self, child: Any) -> None:
-        self.page = child.tables.storage_status
+    def __init__(self, context: Any) -> None:
+        self.page = context.tables.storage_status
         self.status = {"databases": [], "flushes": 5, "pending": 0, "written": True}
         self.page.write(orjson.dumps(self.status))
         self.responds = True
@@ -62,14 +62,14 @@ class Storage:
 
 
 @pytest.fixture
-def process(child: Any, monkeypatch: pytest.MonkeyPatch) -> Storage:
-    fake = Storage(child)
+def process(context: Any, monkeypatch: pytest.MonkeyPatch) -> Storage:
+    fake = Storage(context)
     monkeypatch.setattr(storage, "storage_mailbox", lambda _: SimpleNamespace(put=fake.put))
     return fake
 
 
-def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monkeypatch):
-    commands = CommandRegistry(child)
+def test_ul_flush_succeeds_only_when_everything_is_written(context, process, monkeypatch):
+    commands = CommandRegistry(context)
 
     def flush_error() -> str:
         with pytest.raises(CommandError) as caught:
@@ -86,16 +86,16 @@ def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monke
     assert flush_error() == "The storage process is not responding"
 
 
-def test_db_status_fails_before_storage_has_published_status(child):
+def test_db_status_fails_before_storage_has_published_status(context):
     with pytest.raises(CommandError, match="No database is in use"):
-        CommandRegistry(child).call("db_status", {})
+        CommandRegistry(context).call("db_status", {})
 
 
-def test_dlg_db_sync_fails_when_dialogs_are_not_stored(child, process):
-    off = child.config.dialog.model_copy(update={"db_mode": "none"})
-    child.config = child.config.model_copy(update={"dialog": off})
+def test_dlg_db_sync_fails_when_dialogs_are_not_stored(context, process):
+    off = context.config.dialog.model_copy(update={"db_mode": "none"})
+    context.config = context.config.model_copy(update={"dialog": off})
     with pytest.raises(CommandError, match="db_mode is none"):
-        CommandRegistry(child).call("dlg_db_sync", [])
+        CommandRegistry(context).call("dlg_db_sync", [])
     assert not process.queries
 
 

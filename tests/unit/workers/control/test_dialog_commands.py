@@ -48,10 +48,10 @@ def config(config: Config) -> Config:
 class DialogCommands:
     """Control commands on a dialog table with three calls: anna, ben and carl."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child = child
-        self.table = child.tables.dialogs
-        self.commands = CommandRegistry(child)
+    def __init__(self, context: ChildProcessContext) -> None:
+        self.context = context
+        self.table = context.tables.dialogs
+        self.commands = CommandRegistry(context)
         for number, name in enumerate(("anna", "ben", "carl"), 1):
             self.add(name.encode(), number)
 
@@ -96,15 +96,15 @@ class DialogCommands:
     def internal_messages(self) -> list[bytes]:
         return [
             data
-            for slot in self.child.tables.worker_table.active_slots()
-            for listener, _, _, data in self.child.tables.inbox(slot).pop_batch(100)
+            for slot in self.context.tables.worker_table.active_slots()
+            for listener, _, _, data in self.context.tables.inbox(slot).pop_batch(100)
             if listener == INTERNAL_MESSAGE_LISTENER_ID
         ]
 
 
 @pytest.fixture
-def control(child: ChildProcessContext) -> DialogCommands:
-    return DialogCommands(child)
+def control(context: ChildProcessContext) -> DialogCommands:
+    return DialogCommands(context)
 
 
 def test_dlg_end_dlg_marks_dialog_and_notifies_worker(control):
@@ -126,7 +126,7 @@ def joined(record: DialogRecord, endpoint: CallEndpoint, peer: CallEndpoint) -> 
 
 def bridge(control: DialogCommands, *names: bytes, as_caller: bool = False) -> list[Dialog]:
     """Bridge the callers of two calls, or with `as_caller` their callees."""
-    tracker = create_dialog_tracker(control.child, HybridClock(7))
+    tracker = create_dialog_tracker(control.context, HybridClock(7))
     assert tracker is not None
     calls = [tracker.get_dialog(control.record(name).key) for name in names]
     ends = [CallEndpoint(call.key, call.did, b"bob", as_caller) for call in calls]
@@ -237,9 +237,10 @@ def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(control, monkeypa
 
 
 def test_dialog_counters_go_to_row_of_acting_process(control):
-    call = create_dialog_tracker(control.child, HybridClock()).create(invite(1), b"s:1")
+    call = create_dialog_tracker(control.context, HybridClock()).create(invite(1), b"s:1")
     rows = [
-        control.child.tables.process_table.counters(slot) for slot in (0, control.child.process_row)
+        control.context.tables.process_table.counters(slot)
+        for slot in (0, control.context.process_row)
     ]
     assert (call is not None, [row.get(PROCESSED_DIALOGS) for row in rows]) == (True, [0, 1])
 
@@ -263,10 +264,10 @@ def test_scenario_with_oversized_context_leaves_no_dialog(control):
 
 
 @pytest.mark.parametrize("renegotiates", [False, True])
-def test_bridged_party_renegotiates_if_configured(child, renegotiates):
-    dialog = child.config.dialog.model_copy(update={"renegotiate": renegotiates})
-    child.config = child.config.model_copy(update={"dialog": dialog})
-    control = DialogCommands(child)
+def test_bridged_party_renegotiates_if_configured(context, renegotiates):
+    dialog = context.config.dialog.model_copy(update={"renegotiate": renegotiates})
+    context.config = context.config.model_copy(update={"dialog": dialog})
+    control = DialogCommands(context)
     music = "sip:music@example.com"
     params = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
     assert control.call("b2b_bridge", **params) == "OK"
@@ -312,7 +313,7 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
 def test_profile_is_shown_as_replicated_if_peers_share_it(control, content, expected):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": [content]}
     cluster = ClusterSettings.model_validate(pair)
-    control.child.config = control.child.config.model_copy(update={"cluster": cluster})
+    control.context.config = control.context.config.model_copy(update={"cluster": cluster})
     assert control.call("profile_get_size", profile="all")["Profile"]["replicated"] == expected
 
 
@@ -325,9 +326,9 @@ def test_display_name_that_breaks_quoting_is_rejected(display_name):
         parse_entity("client1", f"1,sip:ben@example.com,{display_name}")
 
 
-def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
-    control = DialogCommands(child)
-    tracker = create_dialog_tracker(child, HybridClock())
+def test_dialog_state_changes_are_logged_at_debug_level(context, lines):
+    control = DialogCommands(context)
+    tracker = create_dialog_tracker(context, HybridClock())
     assert tracker is not None
     for level in ("info", "debug"):
         DialogStateLogger(

@@ -74,9 +74,9 @@ WALL = 1_800_000_000_000
 
 
 @pytest.fixture
-def pages(child: ChildProcessContext) -> HealthSources:
+def pages(context: ChildProcessContext) -> HealthSources:
     """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
-    tables = child.tables
+    tables = context.tables
     for index in (0, 1):
         tables.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
         tables.worker_table.report_phase(index, WorkerPhase.SERVING)
@@ -97,7 +97,7 @@ def test_first_worker_row_matches_supervisor_layout():
     assert FIRST_WORKER_ROW == ROW_OF_THE_FIRST
 
 
-def test_a_server_serves_once_a_worker_does(child, pages):
+def test_a_server_serves_once_a_worker_does(context, pages):
     assert status_and_reason(pages) == (0, "serving")
     pages.process_table.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
     assert status_and_reason(pages) == (0, "serving")
@@ -183,7 +183,7 @@ def database(state: str, loaded: bool) -> bytes:
         (database("up", True), 0, "serving"),
     ],
 )
-def test_health_depends_on_database_load_state(child, pages, page, status, reason):
+def test_health_depends_on_database_load_state(context, pages, page, status, reason):
     if page:
         pages.storage_status.write(page)
     assert status_and_reason(pages) == (0, "serving"), (
@@ -192,7 +192,7 @@ def test_health_depends_on_database_load_state(child, pages, page, status, reaso
     pages.process_table.claim_row(1, 40, "storage", 1_001)
     assert status_and_reason(pages) == (status, reason)
     assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
-    commands = CommandRegistry(child)
+    commands = CommandRegistry(context)
     if status == 1:
         with pytest.raises(CommandError, match="Not serving yet: the data has not been loaded"):
             commands.call("uptime", {})
@@ -214,10 +214,10 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
         ({}, {"next_hop": 0, "heard_ms_ago": 10**12}, ""),  # the peer shut down cleanly
     ],
 )
-def test_health_reflects_cluster_synchronization(child, pages, status, peer, reason):
+def test_health_reflects_cluster_synchronization(context, pages, status, peer, reason):
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
-    page = child.tables.cluster_status = SharedByteString.create(None)
-    pages = get_health_sources(child.tables)
+    page = context.tables.cluster_status = SharedByteString.create(None)
+    pages = get_health_sources(context.tables)
     assert status_and_reason(pages)[1].endswith("the other nodes have not been contacted yet")
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": status} for status in (others, cluster)]
@@ -277,10 +277,10 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
 
 
 class Waiter:
-    """Fake environment of a waiting CLI command; `actions_by_sleep` maps the n-th sleep to an action."""
+    """Fake environment of a waiting CLI command, with an optional action at each sleep."""
 
-    def __init__(self, child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.directory, self.slept, self.signals = child.config.node.runtime_dir, 0, []
+    def __init__(self, context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.directory, self.slept, self.signals = context.config.node.runtime_dir, 0, []
         self.lock, self.actions_by_sleep = lock_runtime_dir(self.directory), {}
         monkeypatch.setattr(time, "sleep", self.sleep)
         monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
@@ -300,9 +300,9 @@ class Waiter:
 
 @pytest.fixture
 def waiter(
-    child: ChildProcessContext, pages: HealthSources, monkeypatch: pytest.MonkeyPatch
+    context: ChildProcessContext, pages: HealthSources, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Waiter]:
-    yield (fake := Waiter(child, monkeypatch))
+    yield (fake := Waiter(context, monkeypatch))
     os.close(fake.lock)
 
 
@@ -363,8 +363,8 @@ def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
         assert health.check_health(waiter.directory).status is HealthStatus.UNKNOWN
 
 
-def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
-    page = child.tables.reload_outcome
+def test_reload_waits_for_reload_that_began_after_its_request(waiter, context):
+    page = context.tables.reload_outcome
     ReloadOutcome(5, 4).write(page)  # a reload is in progress
     waiter.actions_by_sleep[1] = partial(ReloadOutcome(6, 5, 8).write, page)
     waiter.actions_by_sleep[2] = partial(ReloadOutcome(6, 6, 9).write, page)
@@ -474,9 +474,9 @@ def full_node(tmp_path: Path, log: Log) -> Iterator[ChildProcessContext]:
     tables.close(clean=True)
 
 
-def samples(child: ChildProcessContext) -> dict[str, float]:
+def samples(context: ChildProcessContext) -> dict[str, float]:
     """Scrape the metrics and return the values by name and labels."""
-    text = NodePrometheusCollector(child).render_text().decode()
+    text = NodePrometheusCollector(context).render_text().decode()
     return {
         sample.name + "".join(f" {key}={value}" for key, value in sorted(sample.labels.items())): (
             sample.value
@@ -539,14 +539,17 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(full_node, monkeypat
     assert values["sipherd_cluster_report_age_seconds"] >= 60
 
 
-def test_gateways_have_metrics_without_dialog_tracking(child):
+def test_gateways_have_metrics_without_dialog_tracking(context):
     members = {name: {"uri": "sip:192.0.2.8", "calls": 5} for name in ("north", "south", "new")}
     sets = {"c": GatewaySetSettings.model_validate({"members": members})}
-    child.config, table = child.config.model_copy(update={"gateways": sets}), child.tables.gateways
+    context.config, table = (
+        context.config.model_copy(update={"gateways": sets}),
+        context.tables.gateways,
+    )
     table.find_or_allocate_row(b"north", 1)
     table.write_u32(table.find_or_allocate_row(b"south", 1), IS_DISABLED_FIELD, 1)
     table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE_FIELD, 0 + 1)
-    values = samples(child)
+    values = samples(context)
     assert [
         values[f"sipherd_gateway_{metric} gateway={name}"]
         for name in ("north", "south")
@@ -555,12 +558,12 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
     assert not any("gateway=new" in name for name in values), "no worker knows the gateway yet"
 
 
-def test_policy_counters_can_be_reset(child):
-    child.config = with_setting(child.config, "metrics", "counters", ("a", "b", "c"))
+def test_policy_counters_can_be_reset(context):
+    context.config = with_setting(context.config, "metrics", "counters", ("a", "b", "c"))
     for name in "abc":
-        PolicyCounters(child.tables.policy_counters, "abc").count(name, 5)
-    assert NodeStatistics(child).reset(["a", "policy:c"])
-    assert [*NodeStatistics(child).select_values(["policy:"]).values()] == [0, 5, 0]
+        PolicyCounters(context.tables.policy_counters, "abc").count(name, 5)
+    assert NodeStatistics(context).reset(["a", "policy:c"])
+    assert [*NodeStatistics(context).select_values(["policy:"]).values()] == [0, 5, 0]
 
 
 def test_each_cluster_has_metrics_once_its_status_is_published(full_node):
@@ -621,11 +624,11 @@ def test_derived_statistics_are_read_from_tables(full_node):
     }
 
 
-def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
-    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+def test_metrics_and_health_endpoint_agree(context, pages, monkeypatch):
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
 
     def health_metrics() -> tuple[float, float, int]:
-        values, health = samples(child), asyncio.run(endpoint.handle_request(b"/health"))
+        values, health = samples(context), asyncio.run(endpoint.handle_request(b"/health"))
         return values["sipherd_serving"], values["sipherd_synchronised"], health.status
 
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
@@ -643,21 +646,21 @@ def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
      ("tables", 2, 4, 503), ("gateways", 2, 4, 503)],
 )  # fmt: skip
 def test_impairment_reaches_health_endpoints_and_metrics(
-    child, pages, monkeypatch, cause, successor, status, readiness
+    context, pages, monkeypatch, cause, successor, status, readiness
 ):
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     pages.process_table.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
     storage = {"loaded": True, "databases": [{"state": "up"}], "impairments": {cause: "broken"}}
     pages.storage_status.write(orjson.dumps(storage))
-    child.tables.cluster_status = SharedByteString.create(None)
+    context.tables.cluster_status = SharedByteString.create(None)
     cluster = {"at": wall_ms() + 10**9, "clusters": [], "hand_over_to": successor}
-    child.tables.cluster_status.write(orjson.dumps(cluster))
-    result = health.current_health(get_health_sources(child.tables))
+    context.tables.cluster_status.write(orjson.dumps(cluster))
+    result = health.current_health(get_health_sources(context.tables))
     assert (result.status, result.reason.rpartition(": ")[2]) == (status, "broken")
-    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
     statuses = [asyncio.run(endpoint.handle_request(at)).status for at in (b"/health", b"/live")]
     assert statuses == [readiness, 200]
-    gauges = samples(child)
+    gauges = samples(context)
     impaired = [name for name in gauges if name.startswith("sipherd_impaired") and gauges[name]]
     assert impaired == [f"sipherd_impaired cause={cause}"]
     assert gauges["sipherd_handing_over"] == bool(successor)
@@ -714,9 +717,9 @@ def test_drops_by_listener(monkeypatch):
     }
 
 
-def test_disabled_features_have_no_metrics(child):
-    child.tables.storage_status.write(orjson.dumps(STORAGE))  # left by an earlier run
-    values = samples(child)
+def test_disabled_features_have_no_metrics(context):
+    context.tables.storage_status.write(orjson.dumps(STORAGE))  # left by an earlier run
+    values = samples(context)
     assert "sipherd_usrloc_registered_users" in values
     optional = (
         "sipherd_database_",
@@ -727,9 +730,9 @@ def test_disabled_features_have_no_metrics(child):
     assert not [name for name in values if name.startswith(optional)]
 
 
-def exported(child: ChildProcessContext) -> set[str]:
+def exported(context: ChildProcessContext) -> set[str]:
     """Return all metric names that may be exported, including those without a current sample."""
-    text = NodePrometheusCollector(child).render_text().decode()
+    text = NodePrometheusCollector(context).render_text().decode()
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
     return set(kinds) | {f"{name}_bucket" for name in kinds if kinds[name] == "histogram"}
 
@@ -778,9 +781,9 @@ def test_manual_and_alert_rules_name_only_exported_metrics(full_node, file):
         (b"GET /metrics HTTP/1.1\r\nX: " + b"x" * 20_000, 431),
     ],
 )
-def test_status_code_for_each_request(child, line, host, status):
+def test_status_code_for_each_request(context, line, host, status):
     response = raw_http_response(
-        MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b"\r\n" + host + b"\r\n"
+        MetricsEndpoint(context, ADDRESS, ForkRunner(context)), line + b"\r\n" + host + b"\r\n"
     )
     head, _, body = response.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 %d " % status)
@@ -790,9 +793,9 @@ def test_status_code_for_each_request(child, line, host, status):
 @pytest.mark.parametrize(
     "line", [b"GET /health", b"GET http://sip.example.com/health", b"OPTIONS /", b"OPTIONS /health"]
 )
-def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
+def test_health_endpoint_accepts_common_load_balancer_probes(context, line):
     response = raw_http_response(
-        MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b" HTTP/1.0\r\n\r\n"
+        MetricsEndpoint(context, ADDRESS, ForkRunner(context)), line + b" HTTP/1.0\r\n\r\n"
     )
     assert response.startswith(b"HTTP/1.1 503 ")
     assert response.endswith(b"not serving: the server is starting\n")
@@ -807,38 +810,40 @@ def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
         (b"/health", "Node", b"503"),
     ],
 )
-def test_foreign_host_header_gets_no_metrics(child, monkeypatch, path, name, status):
+def test_foreign_host_header_gets_no_metrics(context, monkeypatch, path, name, status):
     monkeypatch.setattr(socket, "gethostname", lambda: name)
     request = b"GET %b HTTP/1.1\r\nHost: page.example\r\n\r\n" % path
     assert (
-        raw_http_response(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), request).split()[1]
+        raw_http_response(MetricsEndpoint(context, ADDRESS, ForkRunner(context)), request).split()[
+            1
+        ]
         == status
     )
 
 
-def test_domain_added_by_reload_is_accepted_as_host(child):
-    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+def test_domain_added_by_reload_is_accepted_as_host(context):
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
     request, statuses = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
     for domains in (("example.com",), ("new.example",)):
-        child.config = with_setting(child.config, "node", "domains", domains)
+        context.config = with_setting(context.config, "node", "domains", domains)
         statuses.append(raw_http_response(endpoint, request).split()[1])
     assert statuses == [b"421", b"200"]
 
 
-def test_incomplete_request_times_out(child, monkeypatch):
+def test_incomplete_request_times_out(context, monkeypatch):
     monkeypatch.setattr("workers.control.http_endpoint.REQUEST_READ_TIMEOUT_S", 0.0)
     monkeypatch.setattr(MetricsEndpoint, "response_timeout_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
         with pytest.raises(TimeoutError):
-            raw_http_response(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), half)
+            raw_http_response(MetricsEndpoint(context, ADDRESS, ForkRunner(context)), half)
 
 
-def test_metrics_response_is_cached_for_a_second(child):
+def test_metrics_response_is_cached_for_a_second(context):
     now = 10.0
-    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child), lambda: now)
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context), lambda: now)
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert first.content_type.startswith("text/plain; version=0.0.4;")
-    child.tables.process_table.counters(3).add(counters.RCV_REQUESTS)
+    context.tables.process_table.counters(3).add(counters.RCV_REQUESTS)
     now += metrics.METRICS_CACHE_TTL_S / 2
     assert asyncio.run(endpoint.handle_request(b"/metrics")) == first
     now += metrics.METRICS_CACHE_TTL_S / 2
@@ -846,9 +851,9 @@ def test_metrics_response_is_cached_for_a_second(child):
     assert b"\nsipherd_core_rcv_requests_total 1.0\n" in later.body
 
 
-def test_cache_lifetime_starts_when_response_is_ready(child):
+def test_cache_lifetime_starts_when_response_is_ready(context):
     times = [11.5, 11.0, 10.0]
-    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child), times.pop)
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context), times.pop)
     first = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert (asyncio.run(endpoint.handle_request(b"/metrics")).body is first.body, times) == (
         True,
@@ -866,8 +871,8 @@ def test_internal_error_returns_500_and_is_logged(full_node, lines):
     assert any("metrics failed error=" in line for line in lines)
 
 
-def test_password_guessing_throttles_only_requests_with_credentials(child):
-    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+def test_password_guessing_throttles_only_requests_with_credentials(context):
+    endpoint = MetricsEndpoint(context, ADDRESS, ForkRunner(context))
     endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS_PER_SOURCE
     credentials, results = b"Authorization: Basic eDp5\r\n", []
     for source, header in (

@@ -31,7 +31,7 @@ def basic_auth(credentials: str) -> str:
 
 
 def http_request(
-    child: Any, first: str, headers: dict[str, str], body: bytes = b"", **settings: Any
+    context: Any, first: str, headers: dict[str, str], body: bytes = b"", **settings: Any
 ) -> tuple[int, bytes]:
     """Send a request and return the response status and body; commands are only echoed."""
 
@@ -39,8 +39,10 @@ def http_request(
         return b"ran " + line
 
     control = ControlSettings.model_validate(settings)
-    child.config = child.config.model_copy(update={"control": control})
-    endpoint = HttpCommandEndpoint(child, ADDRESS, run, CommandRegistry(child), ForkRunner(child))
+    context.config = context.config.model_copy(update={"control": control})
+    endpoint = HttpCommandEndpoint(
+        context, ADDRESS, run, CommandRegistry(context), ForkRunner(context)
+    )
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
     status, _, rest = raw_http_response(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
@@ -60,10 +62,12 @@ def http_request(
     ],
 )
 @pytest.mark.parametrize("first", ["POST /mi", "GET /"])
-def test_commands_require_correct_password(child, monkeypatch, lines, first, authorization, status):
+def test_commands_require_correct_password(
+    context, monkeypatch, lines, first, authorization, status
+):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
     headers = {"Host": LOCAL} | ({"Authorization": authorization} if authorization else {})
-    actual, body = http_request(child, first, headers, b"{}", username="noc", password="nighté")
+    actual, body = http_request(context, first, headers, b"{}", username="noc", password="nighté")
     assert actual == status
     assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
     assert len(lines) == (status == 401 and authorization is not None)
@@ -98,11 +102,11 @@ def test_commands_require_correct_password(child, monkeypatch, lines, first, aut
         ("DELETE /", {"Host": LOCAL, "Origin": f"http://{LOCAL}"}, 405),
     ],
 )
-def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, status):
+def test_cross_origin_requests_are_rejected(context, monkeypatch, first, headers, status):
     monkeypatch.setattr(socket, "gethostname", lambda: "Node.Example.net")
-    assert http_request(child, first, headers, b"end=1.2.3", changes=True)[0] == status
+    assert http_request(context, first, headers, b"end=1.2.3", changes=True)[0] == status
     if first == "POST /" and status == 409:
-        assert http_request(child, first, headers, b"end=1.2.3")[0] == 405, "changes are disabled"
+        assert http_request(context, first, headers, b"end=1.2.3")[0] == 405, "changes are disabled"
 
 
 @pytest.mark.parametrize(
@@ -118,20 +122,24 @@ def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, 
     ],
 )
 def test_rejection_has_header_that_says_what_is_accepted(
-    child, lines, monkeypatch, request_, header
+    context, lines, monkeypatch, request_, header
 ):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
-    child.config = with_setting(child.config, "control", "password", "night")
-    endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
+    context.config = with_setting(context.config, "control", "password", "night")
+    endpoint = HttpCommandEndpoint(context, ADDRESS, None, None, None)
     assert f"\r\n{header}".encode() in raw_http_response(
         endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1"
     )
     assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
 
 
-def test_status_page_has_security_and_no_store_headers(child):
+def test_status_page_has_security_and_no_store_headers(context):
     endpoint = HttpCommandEndpoint(
-        child, ADDRESS, ForkRunner(child).run_in_fork, CommandRegistry(child), ForkRunner(child)
+        context,
+        ADDRESS,
+        ForkRunner(context).run_in_fork,
+        CommandRegistry(context),
+        ForkRunner(context),
     )
     page = raw_http_response(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
     head = page.partition(b"\r\n\r\n")[0].decode()
@@ -150,7 +158,7 @@ def test_status_page_has_security_and_no_store_headers(child):
     ]
 
 
-def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeypatch):
+def test_listen_address_and_listen_failure_are_logged_once(context, lines, monkeypatch):
     for pause in ("BIND_RETRY_DELAY_S", "ACCEPT_RETRY_DELAY_S"):
         monkeypatch.setattr(http_endpoint, pause, 0.0)
 
@@ -165,7 +173,7 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
         with socket.create_server(("127.0.0.1", 0)) as occupying_socket:
             address = Endpoint(*occupying_socket.getsockname())
             endpoint = HttpCommandEndpoint(
-                child, address, None, CommandRegistry(child), ForkRunner(child)
+                context, address, None, CommandRegistry(context), ForkRunner(context)
             )  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
             assert (
@@ -193,13 +201,13 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
     assert lines == []
 
 
-def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
+def test_body_is_requested_with_100_continue_and_may_be_fragmented(context):
     async def run(line: bytes) -> bytes:
         return b"ran " + line
 
     async def exchange() -> bytes:
         endpoint, loop = (
-            HttpCommandEndpoint(child, ADDRESS, run, None, None),
+            HttpCommandEndpoint(context, ADDRESS, run, None, None),
             asyncio.get_running_loop(),
         )
         server_end, client_end = socket.socketpair()
@@ -224,40 +232,42 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
     assert re.fullmatch(rb"(?s)HTTP/1.1 200 OK\r\nContent-Type: application/json.*ran {}", response)
 
 
-def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatch):
-    endpoint = HttpCommandEndpoint(child, ADDRESS, None, CommandRegistry(child), ForkRunner(child))
+def test_form_post_redirects_back_and_page_failure_is_reported(context, monkeypatch):
+    endpoint = HttpCommandEndpoint(
+        context, ADDRESS, None, CommandRegistry(context), ForkRunner(context)
+    )
     pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
     assert asyncio.run(endpoint.handle_request(b"/", b"q=\xff")).status == 303
-    assert b"<h2>Phones</h2>" in http_request(child, "GET /?phones=", {})[1]
-    assert b"<title>who?</title>" in http_request(child, "GET /?q=who?", {})[1]
-    assert http_request(child, "HEAD /?" + "a&" * 20, {}) == (400, b"")
+    assert b"<h2>Phones</h2>" in http_request(context, "GET /?phones=", {})[1]
+    assert b"<title>who?</title>" in http_request(context, "GET /?q=who?", {})[1]
+    assert http_request(context, "HEAD /?" + "a&" * 20, {}) == (400, b"")
     refused = http_request(
-        child, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
+        context, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
     )
     assert refused[0] == 409
     assert refused[1] not in (b"\n", b"Conflict\n"), "the body has the command's error"
-    assert http_request(child, "POST /mi", {}, b" \n")[0] == 400
-    assert http_request(child, "GET /?" + "a&" * 20, {})[0] == 400, "too many form fields"
+    assert http_request(context, "POST /mi", {}, b" \n")[0] == 400
+    assert http_request(context, "GET /?" + "a&" * 20, {})[0] == 400, "too many form fields"
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: 1 / 0)
-    assert http_request(child, "GET /", {}) == (
+    assert http_request(context, "GET /", {}) == (
         500,
         b"The status page is unavailable: the process that ran the command crashed.\n",
     )
     monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
     monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
-    assert http_request(child, "GET /", {}) == (
+    assert http_request(context, "GET /", {}) == (
         500,
         b"The status page is unavailable: timed out.\n",
     )
 
 
-def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):
+def test_failed_login_is_delayed_and_counted_even_if_evicted(context, monkeypatch):
     monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 600.0)
     monkeypatch.setattr(http_endpoint, "MAX_AUTH_DELAYS_PER_SOURCE", 2)
     monkeypatch.setattr(HttpCommandEndpoint, "max_connections", 2)
-    child.config = with_setting(child.config, "control", "password", "night")
-    connections = HttpCommandEndpoint(child, ADDRESS, None, None, None).connections
+    context.config = with_setting(context.config, "control", "password", "night")
+    connections = HttpCommandEndpoint(context, ADDRESS, None, None, None).connections
     guess = b"POST /mi HTTP/1.1\r\nAuthorization: Basic x\r\n\r\n"
 
     async def play(listener: socket.socket, clients: list[socket.socket]) -> None:
@@ -275,7 +285,7 @@ def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch)
 
     with ExitStack() as stack:
         listener, *clients = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(5))
-        listener.bind(str(child.config.node.runtime_dir / "door"))
+        listener.bind(str(context.config.node.runtime_dir / "door"))
         listener.listen()
         asyncio.run(play(listener, clients))
 
@@ -295,37 +305,37 @@ CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
     ],
 )
 def test_body_size_is_limited_and_notification_gets_no_content(
-    child, monkeypatch, request_, status
+    context, monkeypatch, request_, status
 ):
     monkeypatch.setattr(http_endpoint, "MAX_BODY_BYTES", 8)
     monkeypatch.setattr(http_endpoint, "MAX_BODY_CHUNKS", 3)
-    endpoint = HttpCommandEndpoint(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
+    endpoint = HttpCommandEndpoint(context, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
     assert raw_http_response(endpoint, request_).split()[1] == status
 
 
-def test_oversized_header_is_rejected_immediately(child):
-    endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
+def test_oversized_header_is_rejected_immediately(context):
+    endpoint = HttpCommandEndpoint(context, ADDRESS, None, None, None)
     assert (
         raw_http_response(endpoint, b"GET /" + b"x" * http_endpoint.MAX_HEADER_BYTES).split()[1]
         == b"431"
     )
 
 
-def test_client_that_disconnects_before_request_gets_no_response(child):
+def test_client_that_disconnects_before_request_gets_no_response(context):
     async def exchange() -> None:
         server_end, client_end = socket.socketpair()
         client_end.close()
         with server_end, pytest.raises(ConnectionResetError):
-            await HttpCommandEndpoint(child, ADDRESS, None, None, None).handle_connection(
+            await HttpCommandEndpoint(context, ADDRESS, None, None, None).handle_connection(
                 BufferedSocketStream(server_end)
             )
 
     asyncio.run(exchange())
 
 
-def test_client_that_does_not_read_response_times_out(child):
+def test_client_that_does_not_read_response_times_out(context):
     endpoint = HttpCommandEndpoint(
-        child, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None
+        context, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None
     )
     endpoint.response_timeout_s = 0.0
     with pytest.raises(TimeoutError):

@@ -233,7 +233,7 @@ def config(config: Config, clock: None, title: str) -> Config:
 # -- state that commands cannot create -------------------------------------------------------------
 
 
-def make_calls(child: ChildProcessContext) -> None:
+def make_calls(context: ChildProcessContext) -> None:
     """Create calls: Anna talks to Bob, Ben and Carl are parked, Dora's rings, two have ended."""
     states = {
         b"dora": DialogState.EARLY,
@@ -261,14 +261,14 @@ def make_calls(child: ChildProcessContext) -> None:
         if name in slot_by_user:
             record.transferred_by = b"bob@example.com"
             record.parking_state = ParkingState(b"bob", slot_by_user[name], 60, NOW + 30).encode()
-        assert child.tables.dialogs.commit(
+        assert context.tables.dialogs.commit(
             record.key, 0, encode(record), 2**31, dialog_gauge_increment(state)
         )
 
 
-def make_gateways(child: ChildProcessContext) -> None:
+def make_gateways(context: ChildProcessContext) -> None:
     """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
-    table, pipes, now_ms = child.tables.gateways, child.tables.pipes, 10**9
+    table, pipes, now_ms = context.tables.gateways, context.tables.pipes, 10**9
     north, south, west = (
         table.find_or_allocate_row(name, 1) for name in (b"north", b"south", b"west")
     )
@@ -300,14 +300,14 @@ def make_gateways(child: ChildProcessContext) -> None:
     for node in (3, 2):
         pipe_view.store_peer_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
-        assert create_ban_manager(child).ban(host, 60)
+        assert create_ban_manager(context).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.
     parts = tuple(script_record.PerNodeValue((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
     counted = script_record.encode(script_record.ScriptTableRecord(node_values=parts))
-    child.tables.script_tables["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
+    context.tables.script_tables["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
-def make_users(child: ChildProcessContext) -> None:
+def make_users(context: ChildProcessContext) -> None:
     """Create bindings, cached users and addresses, and subscriptions."""
     phone = Binding(b"sip:carol@10.0.0.1;ob", b"1@10.0.0.1", 7)
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
@@ -329,8 +329,8 @@ def make_users(child: ChildProcessContext) -> None:
         (b"erna", [tombstone]),
     )
     for name, contacts in phones:
-        commit_bindings(child.tables.location, name + b"@example.com", 0, contacts)
-    tables = child.tables.access_tables
+        commit_bindings(context.tables.location, name + b"@example.com", 0, contacts)
+    tables = context.tables.access_tables
     user_cache = UserCache(tables.query_cache, ttl=100, negative_ttl=10, stale_seconds=1_000)
     record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
     user_cache.store_result(b"sexample.com\0alice", RESULT_FOUND, record, NOW - 5)
@@ -361,8 +361,13 @@ def make_users(child: ChildProcessContext) -> None:
     ):
         page, index = tables.locate_shared_table_copy(number)
         page.publish_rows(index, rows)
-    child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
-    subscriptions = create_subscription_store(child, HybridClock())
+    make_subscriptions(context)
+
+
+def make_subscriptions(context: ChildProcessContext) -> None:
+    """Create a damaged record and three subscriptions, one of them expired."""
+    context.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
+    subscriptions = create_subscription_store(context, HybridClock())
     for name, left, subscriptions.node in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
         watcher.instance, watcher.expires = subscription_id(name, b"t"), NOW + left
@@ -373,7 +378,7 @@ def make_users(child: ChildProcessContext) -> None:
         assert subscriptions.save_subscription(b"103@example.com", watcher, 1_000)
 
 
-def make_connections(child: ChildProcessContext) -> None:
+def make_connections(context: ChildProcessContext) -> None:
     """Create flows: two over TCP, one over TLS with a registration, and a closed one."""
     flows = [FlowTable.create(index, 5) for index in (0, 1)]
     for index, transport in enumerate((TCP, TLS)):
@@ -384,16 +389,16 @@ def make_connections(child: ChildProcessContext) -> None:
     flows[1].mark_registered(flow)
     lost = Binding(b"sip:gina@192.0.2.8")
     lost.received, lost.expires = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
-    commit_bindings(child.tables.location, b"gina@example.com", 0, [lost])
-    child.stream_tables = StreamTables(
+    commit_bindings(context.tables.location, b"gina@example.com", 0, [lost])
+    context.stream_tables = StreamTables(
         (), (Mailbox.open(4_096), Mailbox.open(4_096)), FlowTables(flows)
     )
 
 
-def make_history(child: ChildProcessContext) -> None:
+def make_history(context: ChildProcessContext) -> None:
     """Create a history with one successful and three failed calls, and phones that have left."""
-    timekeeper = EventHistoryWriter(child)
-    child.tables.events.pop_batch(9)  # discard the ban events
+    timekeeper = EventHistoryWriter(context)
+    context.tables.events.pop_batch(9)  # discard the ban events
     timekeeper.tick(0.0, NOW * 1_000)
     call = HistoryEvent(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
     call = call._replace(source=b"203.0.113.8:5060", call_id=b"c@x", gateways=b"west north")
@@ -416,7 +421,10 @@ def make_history(child: ChildProcessContext) -> None:
                 kind=EventKind.REFUSED, rejected_by=REJECTED_BY_AUTHENTICATION, phrase=b"No"
             )
             timekeeper.record_event(wrong._replace(at_ms=NOW * 1_000))
-    memory, invite = TracedMessageRecorder(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
+    memory, invite = (
+        TracedMessageRecorder(context),
+        b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n",
+    )
     caller, proxy, callee = (
         parse_address(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
     )
@@ -460,26 +468,26 @@ class Clusterer:
 class OtherProcesses:
     """Simulation of the other processes while a command waits for them."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
+    def __init__(self, context: ChildProcessContext) -> None:
         self.page, self.access, self.flushes = (
-            child.tables.storage_status,
-            child.tables.access_tables,
+            context.tables.storage_status,
+            context.tables.access_tables,
             0,
         )
         self.read_rows: Callable[[], None] = lambda: None
         self.beat()
-        self.tracer = Tracer(child)
+        self.tracer = Tracer(context)
 
-    def find_rows(self, child: ChildProcessContext) -> None:
+    def find_rows(self, context: ChildProcessContext) -> None:
         """From now on, load the gateway tables whenever a command waits."""
-        file = child.config.node.runtime_dir / "rows.db"
+        file = context.config.node.runtime_dir / "rows.db"
         create_tables(f"sqlite:///{file}")
         with closing(sqlite3.connect(file)) as database:
             database.executescript(ROWS)
-        tables = GatewayTableLoader(child, [Database(f"sqlite:///{file}", child.log)])
-        down = child.tables.gateways.find_or_allocate_row(b"lb1", 1)
-        health.set_gateway_health(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
-        self.read_rows = partial(tables._load, configured_gateway_tables(child.config))
+        tables = GatewayTableLoader(context, [Database(f"sqlite:///{file}", context.log)])
+        down = context.tables.gateways.find_or_allocate_row(b"lb1", 1)
+        health.set_gateway_health(context.tables.gateways, down, True, b"no answer", NOW * 1_000)
+        self.read_rows = partial(tables._load, configured_gateway_tables(context.config))
 
     def beat(self) -> None:
         self.read_rows()
@@ -500,9 +508,9 @@ class OtherProcesses:
             collector.close()
 
 
-def fill(child: ChildProcessContext) -> None:
+def fill(context: ChildProcessContext) -> None:
     """Populate the node with every kind of state."""
-    tables = child.tables
+    tables = context.tables
     tables.process_table.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
     for index, command in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
         tables.process_table.claim_row(
@@ -516,23 +524,23 @@ def fill(child: ChildProcessContext) -> None:
         phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[index]
         tables.worker_table.report_phase(index, phase, 2 + index)
     for make in (make_calls, make_gateways, make_users, make_connections, make_history):
-        make(child)
-    child.change_reader_eventfds = [-1] * MAX_RING_READERS
-    PolicyCounters(tables.policy_counters, child.config.metrics.counters).count("abroad", 4)
+        make(context)
+    context.change_reader_eventfds = [-1] * MAX_RING_READERS
+    PolicyCounters(tables.policy_counters, context.config.metrics.counters).count("abroad", 4)
     tables.cluster_status = SharedByteString.create(None, 1 << 16)
-    child.clusterer_mailbox = Clusterer(tables.cluster_status)
+    context.clusterer_mailbox = Clusterer(tables.cluster_status)
 
 
-def hang_other_processes(child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
+def hang_other_processes(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the other processes hang, and advance the clock a second at each heartbeat."""
     passed: list[None] = []
     monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: passed.append(None))
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
-    child.clusterer_mailbox.put = lambda _: True
-    child.tables.shards.distribute_shards([1])  # the first worker no longer serves
+    context.clusterer_mailbox.put = lambda _: True
+    context.tables.shards.distribute_shards([1])  # the first worker no longer serves
     # one generation ahead of the address list
-    child.tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
+    context.tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
 
 
 # -- formatting of results -------------------------------------------------------------------------
@@ -555,11 +563,11 @@ def fields(reply: Any, name: str) -> Iterator[Any]:
             yield from fields(item, name)
 
 
-def metrics_text(child: ChildProcessContext, group: str) -> str:
+def metrics_text(context: ChildProcessContext, group: str) -> str:
     """Return the metrics of `group` as text, without families that are zero."""
     lines = []
     for family in text_string_to_metric_families(
-        NodePrometheusCollector(child).render_text().decode()
+        NodePrometheusCollector(context).render_text().decode()
     ):
         samples = [
             f"{'/'.join(sample.labels.values())}={sample.value:g}" for sample in family.samples
@@ -587,11 +595,11 @@ PAGE: tuple[tuple[str, Any], ...] = (
 )
 
 
-def page(child: ChildProcessContext, commands: CommandRegistry, query: str) -> str:
+def page(context: ChildProcessContext, commands: CommandRegistry, query: str) -> str:
     """Return the status page as text, with links in [brackets] and their target if it differs."""
     params = dict(parse_qsl(query, keep_blank_values=True))
     text = (
-        StatusPage(child, commands, current_health(get_health_sources(child.tables)))
+        StatusPage(context, commands, current_health(get_health_sources(context.tables)))
         .render(params)
         .decode()
     )
@@ -602,9 +610,9 @@ def page(child: ChildProcessContext, commands: CommandRegistry, query: str) -> s
     return " / ".join(line for line in lines if line.strip(" |"))
 
 
-def changes_and_messages(child: ChildProcessContext, since: int) -> Iterator[str]:
+def changes_and_messages(context: ChildProcessContext, since: int) -> Iterator[str]:
     """Yield the table changes after `since` and the messages sent to other processes."""
-    tables, ring = child.tables, child.tables.changes
+    tables, ring = context.tables, context.tables.changes
     while ring.read_entry(since) == ENTRY_RECORD_CHANGED:
         since = ring.next_position
         yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
@@ -619,26 +627,30 @@ def changes_and_messages(child: ChildProcessContext, since: int) -> Iterator[str
     for *_, data in tables.events.pop_batch(99):
         event = HistoryEvent.decode(data)
         yield f"history: {EventKind(event.kind).name} {event.user.decode()} {event.phrase.decode()}"
-    for number, mailbox in enumerate(child.stream_tables.mailboxes if child.stream_tables else ()):
+    for number, mailbox in enumerate(
+        context.stream_tables.mailboxes if context.stream_tables else ()
+    ):
         for *_, data in mailbox.inbox.pop_batch(99):
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
-    if is_readable(child.wakeup_fd) and os.eventfd_read(child.wakeup_fd):
+    if is_readable(context.wakeup_fd) and os.eventfd_read(context.wakeup_fd):
         yield "bell"
-    while child.clusterer_mailbox is not None and child.clusterer_mailbox.commands:
-        yield f"clusterer: {child.clusterer_mailbox.commands.pop(0)}"
+    while context.clusterer_mailbox is not None and context.clusterer_mailbox.commands:
+        yield f"clusterer: {context.clusterer_mailbox.commands.pop(0)}"
 
 
-def run_command(child: ChildProcessContext, commands: CommandRegistry, line: str) -> Any:
+def run_command(context: ChildProcessContext, commands: CommandRegistry, line: str) -> Any:
     """Run the command in `line` and return its result, or the field named after a |."""
     command_text, _, expected = line.partition(" | ")
     name, *params = shlex.split(command_text)
     if name == "GET":
         path, _, query = params[0].partition("?")
-        return metrics_text(child, query) if path == "/metrics" else page(child, commands, query)
+        return (
+            metrics_text(context, query) if path == "/metrics" else page(context, commands, query)
+        )
     if name == "LATER":  # run the command that many seconds later
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
-            return run_command(child, commands, line.split(maxsplit=2)[2])
+            return run_command(context, commands, line.split(maxsplit=2)[2])
     if name == "POST":
         return run_button_action(commands, dict(parse_qsl(params[0]))).decode()
     try:
@@ -649,17 +661,17 @@ def run_command(child: ChildProcessContext, commands: CommandRegistry, line: str
     return [*fields(reply, expected)] if expected else reply
 
 
-def play_section(child: ChildProcessContext, lines: str) -> Iterator[str]:
+def play_section(context: ChildProcessContext, lines: str) -> Iterator[str]:
     """Run the commands of a section and yield each with its result."""
-    commands = CommandRegistry(child)
+    commands = CommandRegistry(context)
     for line in lines.splitlines():
         if line.startswith("$ "):
             command, since = (
                 line.partition(INLINE_RESULT_MARKER)[0],
-                child.tables.changes.head_position,
+                context.tables.changes.head_position,
             )
-            reply = run_command(child, commands, command[2:])
-            effects = "; ".join(dict.fromkeys(changes_and_messages(child, since)))
+            reply = run_command(context, commands, command[2:])
+            effects = "; ".join(dict.fromkeys(changes_and_messages(context, since)))
             rows = [*format_result(f"{reply} -> {effects}" if effects else reply)]
             is_short = len(rows) == 1 and len(command + INLINE_RESULT_MARKER + rows[0]) <= WIDTH
             yield from [command + INLINE_RESULT_MARKER + rows[0]] if is_short else [command, *rows]
@@ -672,29 +684,33 @@ SECTIONS = sections(REPLIES)
 
 @pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
 def test_command_results_match_transcript(
-    title: str, text: str, child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch, request: Any
+    title: str,
+    text: str,
+    context: ChildProcessContext,
+    monkeypatch: pytest.MonkeyPatch,
+    request: Any,
 ) -> None:
     others = None
     if "nothing" not in title:
-        fill(child)
-        others = OtherProcesses(child)
+        fill(context)
+        others = OtherProcesses(context)
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
         if "are busy" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
             monkeypatch.setattr(internal_messages, "push_and_wake", lambda *_: False)
-            child.clusterer_mailbox.put = lambda _: False
+            context.clusterer_mailbox.put = lambda _: False
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # counts reported by a departed node
             for group in (b"caller\0x", b"gateway\0north"):
-                assert child.tables.profiles.store_peer_count(group, 2, 1, 50, NOW - 1, NOW - 9)
+                assert context.tables.profiles.store_peer_count(group, 2, 1, 50, NOW - 1, NOW - 9)
         if "not synchronised" in title:
-            child.tables.cluster_status.write(b"")
+            context.tables.cluster_status.write(b"")
         if "rows" in title:
-            others.find_rows(child)
+            others.find_rows(context)
         if "do not respond" in title:
-            hang_other_processes(child, monkeypatch)
-        [*changes_and_messages(child, child.tables.changes.head_position)]
-    actual = "\n".join(play_section(child, text)).strip("\n")
+            hang_other_processes(context, monkeypatch)
+        [*changes_and_messages(context, context.tables.changes.head_position)]
+    actual = "\n".join(play_section(context, text)).strip("\n")
     if others is not None:
         others.close()
     assert actual == recorded(request, REPLIES, title, text, actual)

@@ -54,35 +54,35 @@ GATEWAYS = {
 
 
 @pytest.fixture
-def child(child):
+def context(context):
     settings = {"gateways": GATEWAYS, "control": {"changes": True}}
-    config = Config.model_validate({**child.config.model_dump(exclude_unset=True), **settings})
-    child.config = config
-    return child
+    config = Config.model_validate({**context.config.model_dump(exclude_unset=True), **settings})
+    context.config = config
+    return context
 
 
 @pytest.fixture
-def timekeeper(child):
-    timekeeper = EventHistoryWriter(child)
+def timekeeper(context):
+    timekeeper = EventHistoryWriter(context)
     timekeeper.tick(0.0, NOW * 1_000)
     return timekeeper
 
 
-def page(child, **fields: str) -> str:
+def page(context, **fields: str) -> str:
     return (
         StatusPage(
-            child, CommandRegistry(child), HealthCheckResult(HealthStatus.SERVING, "serving")
+            context, CommandRegistry(context), HealthCheckResult(HealthStatus.SERVING, "serving")
         )
         .render(fields)
         .decode()
     )
 
 
-def page_with_results(child, query: str = "", **results: object) -> str:
+def page_with_results(context, query: str = "", **results: object) -> str:
     """Render the status page with commands stubbed to return `results`."""
     commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
     return (
-        StatusPage(child, commands, HealthCheckResult(HealthStatus.SERVING, ""))
+        StatusPage(context, commands, HealthCheckResult(HealthStatus.SERVING, ""))
         .render({"q": query})
         .decode()
     )
@@ -128,28 +128,28 @@ def test_non_numbers_have_no_digits(written):
     assert normalize_phone_number(written) == ""
 
 
-def test_phone_is_found_by_any_notation_of_its_number(child, timekeeper):
+def test_phone_is_found_by_any_notation_of_its_number(context, timekeeper):
     timekeeper.record_event(
         CALL._replace(code=486, rejected_by=rejection_sources.REJECTED_BY_PHONE)
     )
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
-        text = visible_text(page(child, q=written))
+        text = visible_text(page(context, q=written))
         assert "4930555100" in text
         assert f"called {BOB.decode()}" in text
-        assert CommandRegistry(child).call("history", [written])["events"]
+        assert CommandRegistry(context).call("history", [written])["events"]
     timekeeper.record_event(
         CALL._replace(user=b"4940555100@example.com", call_id=b"c2@x", code=486)
     )
-    assert "Multiple matches" in page(child, q="555100")
-    assert CommandRegistry(child).call("history", ["555100"])["events"] == []
+    assert "Multiple matches" in page(context, q="555100")
+    assert CommandRegistry(context).call("history", ["555100"])["events"] == []
     timekeeper.record_event(CALL._replace(user=b"555100@example.com", call_id=b"c3@x", code=486))
-    assert "Multiple matches" not in page(child, q="555100"), "an exact match takes precedence"
+    assert "Multiple matches" not in page(context, q="555100"), "an exact match takes precedence"
 
 
 @pytest.mark.parametrize(
     "field", [name for name, value in CALL._asdict().items() if isinstance(value, bytes)]
 )
-def test_untrusted_text_is_escaped(field, child, timekeeper):
+def test_untrusted_text_is_escaped(field, context, timekeeper):
     """This holds for every event field, on every page that shows it."""
     evil = '"><i>\u202ex'.encode()  # includes a right-to-left override
     event = CALL._replace(
@@ -163,11 +163,13 @@ def test_untrusted_text_is_escaped(field, child, timekeeper):
         timekeeper.record_event(history_event._replace(kind=kind, at_ms=CALL.at_ms + kind))
     phone = Binding(b"sip:" + evil)
     phone.user_agent = evil
-    commit_bindings(child.tables.location, evil, 0, [phone])
+    commit_bindings(context.tables.location, evil, 0, [phone])
     for query in ("", ALICE.decode(), evil.decode(), "c1@x", "north"):
-        assert not re.search("<i>|\u202e", page(child, q=query))
-    assert not re.search("<i>|\u202e", page(child, phones="") + page(child, phones=evil.decode()))
-    assert "<i>" not in page(child, gateway=evil.decode())
+        assert not re.search("<i>|\u202e", page(context, q=query))
+    assert not re.search(
+        "<i>|\u202e", page(context, phones="") + page(context, phones=evil.decode())
+    )
+    assert "<i>" not in page(context, gateway=evil.decode())
 
 
 def test_links_are_escaped_and_made_only_for_searchable_names():
@@ -203,10 +205,10 @@ def test_ladder_diagram_escapes_messages_including_self_addressed():
     ) in svg
 
 
-def test_headline_lists_every_problem(child, timekeeper):
+def test_headline_lists_every_problem(context, timekeeper):
     health.set_gateway_health(
-        child.tables.gateways,
-        child.tables.gateways.find_or_allocate_row(b"south", 1),
+        context.tables.gateways,
+        context.tables.gateways.find_or_allocate_row(b"south", 1),
         True,
         b"No",
         0,
@@ -214,15 +216,15 @@ def test_headline_lists_every_problem(child, timekeeper):
     for number in range(3):
         timekeeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
     text = StatusPage(
-        child, CommandRegistry(child), HealthCheckResult(HealthStatus.NOT_SYNCED, "apart")
+        context, CommandRegistry(context), HealthCheckResult(HealthStatus.NOT_SYNCED, "apart")
     ).render({})
     assert (
         r"Apart. Gateway north rejected the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
     ) in visible_text(text.decode())
-    assert (b" autofocus>" in text, "autofocus" in page(child, q="x")) == (True, False)
+    assert (b" autofocus>" in text, "autofocus" in page(context, q="x")) == (True, False)
 
 
-def test_repeated_event_is_ordered_by_last_occurrence(child, timekeeper):
+def test_repeated_event_is_ordered_by_last_occurrence(context, timekeeper):
     started_at = int(time.time()) - DAY_S - 60
     often = CALL._replace(
         at_ms=started_at * 1_000, occurrences=3, repeat_span_s=DAY_S - 120, **NORTH
@@ -232,13 +234,13 @@ def test_repeated_event_is_ordered_by_last_occurrence(child, timekeeper):
         often._replace(at_ms=(started_at + 600) * 1_000, repeat_span_s=0, code=404, call_id=b"2")
     )
     for query in ("", "north"):
-        text = visible_text(page(child, q=query))
+        text = visible_text(page(context, q=query))
         assert re.findall(r"rejected by gateway \w+ ?: (\d+)", text) == ["403", "404"]
         assert f"{format_clock_time(started_at + DAY_S - 120)} {ALICE.decode()} called" in text
         assert "Gateway north rejected the last 3 calls" in text
 
 
-def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, timekeeper):
+def test_gateway_has_own_history_and_is_listed_first_when_rejecting(context, timekeeper):
     timekeeper.record_event(HistoryEvent(EventKind.GATEWAY_UP, CALL.at_ms - 1, b"south"))
     for number, name in enumerate((b"south", b"south", b"south", b"southern")):
         refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
@@ -247,46 +249,51 @@ def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, timek
                 at_ms=CALL.at_ms + number, rejected_by=rejection_sources.REJECTED_BY_GATEWAY + name
             )
         )
-    text = visible_text(page(child, q="south"))
+    text = visible_text(page(context, q="south"))
     assert re.findall(r"rejected by gateway south ?: \d+|up again", text) == [
         *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
         "up again",
     ]
-    assert re.findall(r"(\w+) \w+ 0 of unlimited", visible_text(page(child))) == ["south", "north"]
+    assert re.findall(r"(\w+) \w+ 0 of unlimited", visible_text(page(context))) == [
+        "south",
+        "north",
+    ]
 
 
-def test_user_agent_is_escaped(child):
+def test_user_agent_is_escaped(context):
     contact = {"Contact": "sip:a@192.0.2.1", "Cflags": "", "User-agent": "<i>"}
-    assert "&lt;i&gt;" in page_with_results(child, "alice", ul_show_contact={"Contacts": [contact]})
+    assert "&lt;i&gt;" in page_with_results(
+        context, "alice", ul_show_contact={"Contacts": [contact]}
+    )
 
 
-def test_phone_is_shown_with_full_aor_and_bare_address(child):
-    CommandRegistry(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
-    text = visible_text(page(child, q="alice"))
+def test_phone_is_shown_with_full_aor_and_bare_address(context):
+    CommandRegistry(context).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
+    text = visible_text(page(context, q="alice"))
     assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", text)
-    assert "<h2>Gateways" in page(child, q=" "), "a blank query shows the overview"
-    assert "value='ali'" in page(child, phones=" ali ")
+    assert "<h2>Gateways" in page(context, q=" "), "a blank query shows the overview"
+    assert "value='ali'" in page(context, phones=" ali ")
 
 
-def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, timekeeper):
+def test_calls_of_phone_are_found_by_any_notation_of_its_number(context, timekeeper):
     timekeeper.record_event(CALL._replace(code=486))
     queries = {}
     commands = SimpleNamespace(call=lambda name, params: queries.update({name: params}) or {})
-    StatusPage(child, commands, HealthCheckResult(HealthStatus.SERVING, "")).render(
+    StatusPage(context, commands, HealthCheckResult(HealthStatus.SERVING, "")).render(
         {"q": "030 555100"}
     )
     assert queries["dlg_find"] == queries["ul_show_contact"][1:] != ["030 555100"]
 
 
-def test_international_number_finds_history_of_national_form(child, timekeeper):
+def test_international_number_finds_history_of_national_form(context, timekeeper):
     timekeeper.record_event(
         CALL._replace(user=b"030555100@example.com", callee_aor=b"040555100@x", code=486)
     )
-    (entry,) = CommandRegistry(child).call("history", ["+49 30 555100"])["events"]
+    (entry,) = CommandRegistry(context).call("history", ["+49 30 555100"])["events"]
     assert entry["event"] == "called 040555100@x: ended with 486"
 
 
-def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monkeypatch):
+def test_failures_are_grouped_by_cause_with_newest_first(context, timekeeper, monkeypatch):
     call = CALL._replace(code=403, rejected_by=rejection_sources.REJECTED_BY_POLICY, phrase=b"No")
     credentials = call._replace(kind=EventKind.REFUSED, callee_aor=b"")
     others = {"code": 404, "rejected_by": rejection_sources.REJECTED_BY_PHONE, "phrase": b"Never"}
@@ -303,7 +310,7 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monk
     def failure_rows() -> list[str]:
         return [
             visible_text(f"<body>{row}")
-            for row in re.findall("<tr class=bad>.*?<td>.*?<td>(.*?)(?=<tr|</table)", page(child))
+            for row in re.findall("<tr class=bad>.*?<td>.*?<td>(.*?)(?=<tr|</table)", page(context))
         ]
 
     alice, bob, source = ALICE.decode(), BOB.decode(), CALL.source.decode()
@@ -322,17 +329,17 @@ def test_failures_are_grouped_by_cause_with_newest_first(child, timekeeper, monk
     assert len(failure_rows()) == 2
 
 
-def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, timekeeper):
+def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(context, timekeeper):
     for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
-        assert "No problems detected." in page(child)
+        assert "No problems detected." in page(context)
         at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
         call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
         timekeeper.record_event(call._replace(code=code, gateways=b"south north"))
-    text = visible_text(page(child))
+    text = visible_text(page(context))
     assert "Gateway north rejected the last 3 calls: 503. Gateway south rejected the last 3" in text
 
 
-def test_rejected_register_does_not_hide_when_phone_expired(child, timekeeper):
+def test_rejected_register_does_not_hide_when_phone_expired(context, timekeeper):
     timekeeper.record_event(HistoryEvent(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
     timekeeper.record_event(
         HistoryEvent(
@@ -345,10 +352,10 @@ def test_rejected_register_does_not_hide_when_phone_expired(child, timekeeper):
     timekeeper.record_event(
         CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
     )
-    assert "no phone is registered since 2022-01-0" in visible_text(page(child, q="c1@x"))
+    assert "no phone is registered since 2022-01-0" in visible_text(page(context, q="c1@x"))
 
 
-def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
+def test_history_is_limited_to_newest_events(context, timekeeper, monkeypatch):
     for name in ("status_page.MAX_EVENTS_SHOWN", "commands.history.MAX_LISTED_EVENTS"):
         monkeypatch.setattr(f"workers.control.{name}", 2)
     for number in range(3):
@@ -356,64 +363,64 @@ def test_history_is_limited_to_newest_events(child, timekeeper, monkeypatch):
         timekeeper.record_event(call._replace(code=500 + number))
     for query in ("north", ALICE.decode()):
         assert re.findall(
-            r"rejected by gateway \w+ ?: (\d+)", visible_text(page(child, q=query))
+            r"rejected by gateway \w+ ?: (\d+)", visible_text(page(context, q=query))
         ) == [
             "502",
             "501",
         ]
-    assert len(CommandRegistry(child).call("history", [ALICE.decode(), 9])["events"]) == 2
+    assert len(CommandRegistry(context).call("history", [ALICE.decode(), 9])["events"]) == 2
     for group in range(3):
         timekeeper.record_event(
             CALL._replace(user=b"4%d777888@x" % group, call_id=b"t%d" % group, code=486)
         )
-    assert visible_text(page(child, q="777888")).count("777888@x") == 2
+    assert visible_text(page(context, q="777888")).count("777888@x") == 2
 
 
-def test_read_only_page_has_no_buttons(child):
-    assert "Disable" in page(child, gateway="north")
+def test_read_only_page_has_no_buttons(context):
+    assert "Disable" in page(context, gateway="north")
     # the form gives no target state
-    run_button_action(CommandRegistry(child), {"gateway": "north"})
-    assert "north up" in visible_text(page(child))
-    child.config = with_setting(child.config, "control", "changes", False)
+    run_button_action(CommandRegistry(context), {"gateway": "north"})
+    assert "north up" in visible_text(page(context))
+    context.config = with_setting(context.config, "control", "changes", False)
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
-    calls = page_with_results(child, "c", dlg_find={"Dialogs": [call]})
+    calls = page_with_results(context, "c", dlg_find={"Dialogs": [call]})
     assert "ringing" in calls
-    html = page(child) + page(child, gateway="north") + calls
+    html = page(context) + page(context, gateway="north") + calls
     assert not re.search("<form method|Disable|Enable|End", html)
 
 
-def test_page_lists_failures_of_last_24_hours(child, timekeeper):
+def test_page_lists_failures_of_last_24_hours(context, timekeeper):
     for hours in (23, 25):
         at_ms = (NOW - 3_600 * hours) * 1_000
         timekeeper.record_event(
             CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours)
         )
     assert timekeeper.daily_metrics.failures_since_update == 2
-    text = visible_text(page(child))
+    text = visible_text(page(context))
     assert ("23 hours ago" in text, "25 hours ago" in text) == (True, False)
 
 
-def test_gateway_is_not_blamed_for_rejections_by_others(child, timekeeper, monkeypatch):
+def test_gateway_is_not_blamed_for_rejections_by_others(context, timekeeper, monkeypatch):
     for number in range(3):
         call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
         timekeeper.record_event(
             call._replace(code=500, rejected_by=rejection_sources.REJECTED_BY_PHONE)
         )
-    assert "No problems detected." in page(child)
+    assert "No problems detected." in page(context)
     for number in range(3):  # one caller who keeps retrying
         timekeeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
-    assert "Gateway north rejected the last 3 calls" in page(child)
+    assert "Gateway north rejected the last 3 calls" in page(context)
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 4)
     for number in range(4):
-        assert "Gateway north rejected" in page(child)
+        assert "Gateway north rejected" in page(context)
         carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
         timekeeper.record_event(carried._replace(gateways=b"south"))
-    assert "No problems detected." in page(child), "the gateway's earlier callers are unknown"
+    assert "No problems detected." in page(context), "the gateway's earlier callers are unknown"
 
 
 @pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
 def test_rejections_between_successful_calls_count_for_an_hour(
-    child, timekeeper, monkeypatch, minutes, is_blamed
+    context, timekeeper, monkeypatch, minutes, is_blamed
 ):
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 2)
     now_ms = int(time.time()) * 1_000
@@ -421,13 +428,13 @@ def test_rejections_between_successful_calls_count_for_an_hour(
         carried = CALL._replace(code=200, call_id=b"%d" % ago, gateways=b"south")
         timekeeper.record_event(carried._replace(at_ms=now_ms - ago * 60_000))
     timekeeper.record_event(CALL._replace(at_ms=now_ms - minutes * 60_000, occurrences=3, **NORTH))
-    assert ("Gateway north rejected" in page(child)) == is_blamed
+    assert ("Gateway north rejected" in page(context)) == is_blamed
 
 
-def test_page_shows_top_profile_values_and_status_of_older_version(child, monkeypatch):
+def test_page_shows_top_profile_values_and_status_of_older_version(context, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.MAX_PROFILE_VALUES_SHOWN", 1)
     text = page_with_results(
-        child,
+        context,
         list_all_profiles={"Profiles": [{"name": "<p>"}]},
         profile_get_values=[{"value": "a", "count": 1}, {"value": "bb", "count": 2}],
         cluster_status={"Clusters": [{}, {"nodes": {"<n>": "late"}}]},
@@ -437,9 +444,9 @@ def test_page_shows_top_profile_values_and_status_of_older_version(child, monkey
     assert render_colored_state("unknown", False) in text
 
 
-def test_gateway_is_flagged_when_its_calls_fail_over(child, timekeeper):
+def test_gateway_is_flagged_when_its_calls_fail_over(context, timekeeper):
     for number in range(3):
-        assert "No problems detected." in page(child)
+        assert "No problems detected." in page(context)
         gateways = b"north south" if number else b"north"
         timekeeper.record_event(
             CALL._replace(
@@ -449,57 +456,57 @@ def test_gateway_is_flagged_when_its_calls_fail_over(child, timekeeper):
     timekeeper.record_event(
         CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south")
     )
-    assert "Gateway north rejected the last 3 calls." in page(child)
-    assert "north rejecting 0 of unlimited" in visible_text(page(child))
+    assert "Gateway north rejected the last 3 calls." in page(context)
+    assert "north rejecting 0 of unlimited" in visible_text(page(context))
     for to, is_blamed in (("0", False), ("1", True)):
-        assert CommandRegistry(child).call("dr_gw_status", ["north", to]) == "OK"
-        assert ("No problems detected." in page(child)) != is_blamed
+        assert CommandRegistry(context).call("dr_gw_status", ["north", to]) == "OK"
+        assert ("No problems detected." in page(context)) != is_blamed
     timekeeper.record_event(
         CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north")
     )
-    assert "No problems detected." in page(child)
+    assert "No problems detected." in page(context)
 
 
-def test_all_gateways_tried_before_last_count_as_rejecting(child, timekeeper):
+def test_all_gateways_tried_before_last_count_as_rejecting(context, timekeeper):
     timekeeper.record_event(CALL._replace(code=200, occurrences=3, gateways=b"north south west"))
-    assert visible_text(page(child)).count("rejected the last 3 calls.") == 2
+    assert visible_text(page(context)).count("rejected the last 3 calls.") == 2
 
 
-def test_frequent_failure_does_not_hide_others(child, timekeeper, monkeypatch):
+def test_frequent_failure_does_not_hide_others(context, timekeeper, monkeypatch):
     monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SHOWN", 1)
     for code in (500, 501):
         timekeeper.record_event(CALL._replace(code=code, call_id=b"%d" % code))
-    assert visible_text(page(child)).count("ended with 50") == 2
+    assert visible_text(page(context)).count("ended with 50") == 2
 
 
-def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
-    commands = CommandRegistry(child)
+def test_long_lists_show_worst_entries_and_remaining_count(context, monkeypatch):
+    commands = CommandRegistry(context)
     for name in ("MAX_GATEWAYS_SHOWN", "MAX_PHONES_SHOWN"):
         monkeypatch.setattr(f"workers.control.status_page.{name}", 1)
     assert commands.call("dr_gw_status", ["south", "0"]) == "OK"
     health.set_gateway_health(
-        child.tables.gateways, child.tables.gateways.find_row(b"south"), True, b"x", 1
+        context.tables.gateways, context.tables.gateways.find_row(b"south"), True, b"x", 1
     )
-    assert "No problems detected." in page(child), "a disabled gateway is no problem"
+    assert "No problems detected." in page(context), "a disabled gateway is no problem"
     for phone in ("alice", "bob"):
         commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
-    gateways, phones = visible_text(page(child)), visible_text(page(child, phones=""))
+    gateways, phones = visible_text(page(context)), visible_text(page(context, phones=""))
     assert "south disabled 0 of unlimited Enable 1 more." in gateways
     assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
 
 
-def test_day_view_has_three_graphs(child, timekeeper):
-    path = child.config.node.runtime_dir / "day.json"
-    day, now = DailyMetricsSampler(child), int(time.time())
+def test_day_view_has_three_graphs(context, timekeeper):
+    path = context.config.node.runtime_dir / "day.json"
+    day, now = DailyMetricsSampler(context), int(time.time())
     for step in range(400):
         for second in (0, 1, 100):
             day.failures_since_update += step % 2
             day.tick(now - (400 - step) * METRIC_SAMPLE_INTERVAL_S + second)
     assert len(load_metric_samples(path)) == DAY_S // METRIC_SAMPLE_INTERVAL_S
-    assert DailyMetricsSampler(child)._samples == load_metric_samples(path), (
+    assert DailyMetricsSampler(context)._samples == load_metric_samples(path), (
         "the samples survive a restart"
     )
-    html = page(child)
+    html = page(context)
     assert html.count("<svg") == 3
     half = DAY_S // 2
     points = [
@@ -524,23 +531,23 @@ def test_day_view_has_three_graphs(child, timekeeper):
     path.write_text("[1, null]")
     assert load_metric_samples(path) == []
     path.write_text('{"no": "samples"}')
-    assert "<svg" not in page(child)
+    assert "<svg" not in page(context)
 
 
-def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(child, timekeeper):
+def test_rejected_registrations_do_not_count_as_calls_of_a_gateway(context, timekeeper):
     for number in range(5):
         user = b"%d@example.com" % number
         timekeeper.record_event(HistoryEvent(EventKind.REFUSED, NOW * 1_000, user, **NORTH))
-    assert "No problems detected." in page(child)
+    assert "No problems detected." in page(context)
 
 
-def test_failure_shows_reason_and_warning(child, timekeeper):
+def test_failure_shows_reason_and_warning(context, timekeeper):
     timekeeper.record_event(CALL._replace(**NORTH, details=b'Warning: 399 pbx "<no route>"'))
-    assert '403 (Warning: 399 pbx "<no route>")' in visible_text(page(child))
+    assert '403 (Warning: 399 pbx "<no route>")' in visible_text(page(context))
 
 
-def test_traced_calls_are_listed_newest_first_and_by_party(child, timekeeper):
-    path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+def test_traced_calls_are_listed_newest_first_and_by_party(context, timekeeper):
+    path = context.config.node.runtime_dir / TRACED_MESSAGES_FILE
     store = TracedMessageStore.create(str(path), 0)
     for call_id, caller in ((b"t1", ALICE), (b"t1", ALICE), (b"t2", b"carol@example.com")):
         invite = (
@@ -550,4 +557,4 @@ def test_traced_calls_are_listed_newest_first_and_by_party(child, timekeeper):
         store.store(TracedMessage(NOW * 1_000_000, b"192.0.2.1:5060", b"us", call_id, invite))
     store.store(TracedMessage(0, b"a", b"b", b"t3", b"INVITE truncated"))
     for fields, calls in (({}, ["t2", "t1"]), ({"q": ALICE.decode()}, ["t1"])):
-        assert re.findall(r'href="/\?q=(t\d)"', page(child, **fields)) == calls
+        assert re.findall(r'href="/\?q=(t\d)"', page(context, **fields)) == calls

@@ -12,7 +12,7 @@ from workers.control.health import FIRST_WORKER_ROW, get_health_sources
 NOW = 5_000_000  # monotonic milliseconds
 
 
-def test_server_is_not_frozen_while_supervisor_is_alive(child, monkeypatch):
+def test_server_is_not_frozen_while_supervisor_is_alive(context, monkeypatch):
     """Workers may be dead or in a slow policy, and the supervisor may wait for CPU or disk."""
 
     def is_frozen(pid: int, silent_ms: int, workers_ms: int = 60_000) -> bool:
@@ -20,9 +20,9 @@ def test_server_is_not_frozen_while_supervisor_is_alive(child, monkeypatch):
         pages.process_table.record_heartbeat(0, NOW - silent_ms)
         for index in (0, 1):
             pages.process_table.record_heartbeat(FIRST_WORKER_ROW + index, NOW - workers_ms)
-        return health.is_server_frozen(child.config.node.runtime_dir)
+        return health.is_server_frozen(context.config.node.runtime_dir)
 
-    pages = get_health_sources(child.tables)
+    pages = get_health_sources(context.tables)
     for index in (0, 1):
         pages.worker_table.init_slot(index, 1, WorkerCommand.SERVE)
         pages.worker_table.report_phase(index, WorkerPhase.SERVING)

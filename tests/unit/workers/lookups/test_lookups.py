@@ -43,7 +43,7 @@ async def finish_queries(service: HttpLookupService) -> None:
 
 
 @pytest.fixture
-def play(child: Any) -> Play:
+def play(context: Any) -> Play:
     """Return a scenario runner that gives (number, status, failure) for each worker result.
 
     The test server responds to /N with N bytes, and to /0 too late.
@@ -89,14 +89,14 @@ def play(child: Any) -> Play:
                 "lookups": HttpLookupSettings(enabled=True, at_once=2, answer_bytes=300),
                 "push": PushSettings(url=f"{url}0", at_once=3),
             }
-            child.config = child.config.model_copy(update=settings)
-            requester = HttpLookupService(child, Mailbox.open(4_096))
+            context.config = context.config.model_copy(update=settings)
+            requester = HttpLookupService(context, Mailbox.open(4_096))
             await ask(requester, url)
             await requester.client.close()
 
     def played(ask: Scenario) -> list[tuple[int, int, int]]:
         asyncio.run(run(ask))
-        return [unpack_from("<QHB", data, 1) for *_, data in child.tables.inbox(1).pop_batch(100)]
+        return [unpack_from("<QHB", data, 1) for *_, data in context.tables.inbox(1).pop_batch(100)]
 
     return played
 
@@ -122,16 +122,16 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
     assert sorted(results[3:]) == [(number, 0, LOOKUP_TIMED_OUT) for number in (1, 2, 11, 12, 13)]
 
 
-def test_webhook_sender_failure_ends_process(child, tmp_path):
+def test_webhook_sender_failure_ends_process(context, tmp_path):
     """The supervisor then restarts it."""
     (tmp_path / "file").touch()
-    missing_directory = child.config.node.model_copy(update={"runtime_dir": tmp_path / "file"})
+    missing_directory = context.config.node.model_copy(update={"runtime_dir": tmp_path / "file"})
     settings = {"webhook": WebhookSettings(url="http://127.0.0.1:9/"), "node": missing_directory}
-    child.config = child.config.model_copy(update=settings)
+    context.config = context.config.model_copy(update=settings)
     mailbox = Mailbox.open(4_096)
-    child.stop_fd = child.supervisor_liveness_fd = mailbox.eventfd  # never signalled
+    context.stop_fd = context.supervisor_liveness_fd = mailbox.eventfd  # never signalled
     with pytest.raises(NotADirectoryError):
-        asyncio.run(asyncio.wait_for(HttpLookupService(child, mailbox).serve(), 9))
+        asyncio.run(asyncio.wait_for(HttpLookupService(context, mailbox).serve(), 9))
 
 
 def test_process_sleeps_until_worker_sends_request(play):

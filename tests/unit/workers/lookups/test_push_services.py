@@ -148,11 +148,11 @@ def test_apns_push_for_call(play, keys):
     play(ask)
 
 
-def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, play):
+def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(context, play):
     async def ask(services, fake):
         assert await services.send({**APPLE, "event": "cancel"}) == 200
         requester, text = (
-            HttpLookupService(child, Mailbox.open(4_096)),
+            HttpLookupService(context, Mailbox.open(4_096)),
             json.dumps({**APPLE, "event": "message"}),
         )
         requester.push_client = services
@@ -272,24 +272,24 @@ def test_apple_team_may_be_configured(tmp_path, keys):
     ("setting", "name", "providers"),
     [("apple_key", "AuthKey_A.p8", ["apns", "apns.dev"]), ("google_account", "a.json", ["fcm"])],
 )
-def test_one_key_enables_only_its_service(child, tmp_path, setting, name, providers):
+def test_one_key_enables_only_its_service(context, tmp_path, setting, name, providers):
     (key := tmp_path / name).write_text('{"project_id": "example"}')
     push = PushSettings.model_validate({setting: key})
-    child.config = child.config.model_copy(update={"push": push})
+    context.config = context.config.model_copy(update={"push": push})
     # stopped by the supervisor; otherwise by the supervisor's exit
     is_signalled = setting == "apple_key"
-    child.stop_fd, child.supervisor_liveness_fd = (
+    context.stop_fd, context.supervisor_liveness_fd = (
         os.eventfd(is_signalled),
         os.eventfd(not is_signalled),
     )
-    requester = HttpLookupService(child, Mailbox.open(4_096))
+    requester = HttpLookupService(context, Mailbox.open(4_096))
     assert asyncio.run(requester.serve()) == 0
     assert requester.push_client is not None
     assert [
         url for url in PUSH_SERVICE_URLS if requester.push_client.supports_provider(url)
     ] == providers
     assert requester.push_client.client.is_closed
-    os.close(child.stop_fd), os.close(child.supervisor_liveness_fd)
+    os.close(context.stop_fd), os.close(context.supervisor_liveness_fd)
 
 
 def test_failed_token_request_is_not_repeated_for_each_push(play):

@@ -40,15 +40,15 @@ class PushServer:
 
 
 @pytest.fixture
-def push(child, tmp_path) -> Callable[[PushServer, int], list[int]]:
+def push(context, tmp_path) -> Callable[[PushServer, int], list[int]]:
     """Return a function that sends pushes in sequence and returns the status of each."""
     (account := tmp_path / "account.json").write_text('{"project_id": "example"}')
 
     async def play(pusher: PushServer, times: int) -> list[int]:
         server = await asyncio.start_server(pusher.serve, "127.0.0.1", 0)
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/push"
-        child.config = child.config.model_copy(update={"push": PushSettings(url=url)})
-        requester = HttpLookupService(child, Mailbox.open(4_096))
+        context.config = context.config.model_copy(update={"push": PushSettings(url=url)})
+        requester = HttpLookupService(context, Mailbox.open(4_096))
         # serves other providers only
         requester.push_client = PushServiceClient(PushSettings(google_account=account))
         request = HttpLookupRequest(1, 0, 5_000, PUSH_SERVICE_PSEUDO_URL, "application/json", PUSH)

@@ -50,8 +50,8 @@ class Receiver:
 
 
 @pytest.fixture
-def outbox(child) -> EventOutbox:
-    path = str(child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE)
+def outbox(context) -> EventOutbox:
+    path = str(context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE)
     EventOutbox.create(path, MIN_FILE_BYTES).close()
     return EventOutbox.open_exclusive(path)
 
@@ -62,7 +62,7 @@ def receiver() -> Receiver:
 
 
 @pytest.fixture
-def send(child, receiver) -> Callable[[int], WebhookSender]:
+def send(context, receiver) -> Callable[[int], WebhookSender]:
     """Return a function that lets the sender make a given number of attempts."""
 
     async def play(attempts: int) -> WebhookSender:
@@ -70,8 +70,8 @@ def send(child, receiver) -> Callable[[int], WebhookSender]:
         app.router.add_post("/{path}", receiver.serve)
         async with TestServer(app) as server, ClientSession() as session:
             settings = WebhookSettings(url=str(server.make_url("/events")), batch=16)
-            child.config = child.config.model_copy(update={"webhook": settings})
-            webhook = WebhookSender(child)
+            context.config = context.config.model_copy(update={"webhook": settings})
+            webhook = WebhookSender(context)
             for _ in range(attempts):
                 assert webhook.open_outbox()
                 is_waiting = webhook.outbox.pending_event_count > 0
@@ -88,12 +88,12 @@ def add(outbox: EventOutbox, numbers: range, text: bytes = b'{"type":"moved"}') 
         outbox.add(b"%032x" % number, text)
 
 
-def counter_value(child, column: int) -> int:
-    return int(child.tables.process_table.counter_total(column))
+def counter_value(context, column: int) -> int:
+    return int(context.tables.process_table.counter_total(column))
 
 
 @pytest.mark.parametrize("status", [400, 413, 422])
-def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send, lines, status):
+def test_one_rejected_event_does_not_block_others(context, outbox, receiver, send, lines, status):
     add(outbox, range(1, 41))
     outbox.add(b"%032x" % 41, b'{"type":"poison"}')
     add(outbox, range(42, 61))
@@ -105,11 +105,14 @@ def test_one_rejected_event_does_not_block_others(child, outbox, receiver, send,
     assert outbox.pending_event_count == 0
     # the batch size grows again
     assert [count for _, _, count in receiver.requests[-4:]] == [2, 4, 8, 4]
-    assert (counter_value(child, WEBHOOK_EVENTS), counter_value(child, WEBHOOK_DROPPED)) == (59, 1)
+    assert (counter_value(context, WEBHOOK_EVENTS), counter_value(context, WEBHOOK_DROPPED)) == (
+        59,
+        1,
+    )
     assert any(f"webhook rejected event id={41:032x} code={status}" in line for line in lines)
 
 
-def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiver, send):
+def test_many_rejected_events_in_a_row_do_not_block_others(context, outbox, receiver, send):
     def status_for(events: list[dict[str, Any]]) -> int:
         if receiver.accepted:  # from now on the newest event is rejected too
             add(outbox, range(99, 100), b'{"type":"expired"}')
@@ -120,7 +123,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiv
     receiver.status_for = status_for
     send(24)
     assert (outbox.last_delivered_sequence, {*receiver.accepted}) == (16, {16})
-    assert counter_value(child, WEBHOOK_DROPPED) == 15, (
+    assert counter_value(context, WEBHOOK_DROPPED) == 15, (
         "the last waits for proof that others are taken"
     )
 
@@ -135,25 +138,27 @@ def test_rejected_batch_is_halved_then_single_events_are_probed(
     assert [count for _, _, count in receiver.requests] == halves + [1] * (1 + others)
 
 
-def test_redirect_does_not_count_as_acceptance(child, outbox, receiver, send):
+def test_redirect_does_not_count_as_acceptance(context, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.status_for = lambda events: 400 if events[0]["number"] == 1 else 307
     send(2)
-    assert (outbox.pending_event_count, counter_value(child, WEBHOOK_DROPPED)) == (2, 0)
+    assert (outbox.pending_event_count, counter_value(context, WEBHOOK_DROPPED)) == (2, 0)
     assert {path for path, _, _ in receiver.requests} == {"/events"}
 
 
-def test_transiently_rejected_event_is_resent(child, outbox, receiver, send):
+def test_transiently_rejected_event_is_resent(context, outbox, receiver, send):
     add(outbox, range(1, 3))
     receiver.status_for = lambda _: 400 if len(receiver.requests) < 3 else 200
     send(5)
-    assert (outbox.pending_event_count, counter_value(child, WEBHOOK_DROPPED)) == (0, 0)
+    assert (outbox.pending_event_count, counter_value(context, WEBHOOK_DROPPED)) == (0, 0)
     assert set(receiver.accepted) == {1, 2}
     assert [count for _, _, count in receiver.requests[:2]] == [2, 1], "half of what was sent"
 
 
 @pytest.mark.parametrize("status", [302, 400, 401, 404, 500, 503])
-def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, receiver, send, status):
+def test_no_event_is_dropped_while_server_rejects_everything(
+    context, outbox, receiver, send, status
+):
     add(outbox, range(1, 41))
     receiver.status_for = lambda _: status
     started_at = time.monotonic()
@@ -166,15 +171,15 @@ def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, rece
     receiver.accepted.clear()
     send(9)
     assert receiver.accepted == list(range(1, 41))
-    assert counter_value(child, WEBHOOK_DROPPED) == 0
+    assert counter_value(context, WEBHOOK_DROPPED) == 0
 
 
-def test_backoff_is_reset_when_server_recovers(child, outbox, receiver, send, lines):
+def test_backoff_is_reset_when_server_recovers(context, outbox, receiver, send, lines):
     add(outbox, range(1, 41))
     receiver.status_for = lambda _: 503 if len(receiver.requests) < 10 else 200
     assert [send(attempts).backoff_s for attempts in (1, 2, 3, 4)] == [1, 2, 4, 0]
-    assert counter_value(child, WEBHOOK_FAILURES) == 9
-    assert counter_value(child, WEBHOOK_WAITING) == 40, "at the last look"
+    assert counter_value(context, WEBHOOK_FAILURES) == 9
+    assert counter_value(context, WEBHOOK_WAITING) == 40, "at the last look"
     assert "webhook recovered waiting=24" in lines[-1]
     assert sum("webhook delivery failed code=503" in line for line in lines) == 4, (
         "each sender says it once"
@@ -193,7 +198,7 @@ def run_until_backoff(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("accepts", [False, True])
 def test_unreachable_or_unresponsive_server_causes_backoff(
-    child, outbox, monkeypatch, lines, accepts
+    context, outbox, monkeypatch, lines, accepts
 ):
     monkeypatch.setattr(webhook, "RESPONSE_TIMEOUT_S", 0.02)
     monkeypatch.setattr(webhook, "MIN_RETRY_BACKOFF_S", 60.0)
@@ -203,13 +208,13 @@ def test_unreachable_or_unresponsive_server_causes_backoff(
         if accepts:
             server.listen()
         settings = WebhookSettings(url=f"http://127.0.0.1:{server.getsockname()[1]}/")
-        child.config = child.config.model_copy(update={"webhook": settings})
-        asyncio.run(run_until_backoff(WebhookSender(child), monkeypatch))
-    assert counter_value(child, WEBHOOK_FAILURES) == 1
+        context.config = context.config.model_copy(update={"webhook": settings})
+        asyncio.run(run_until_backoff(WebhookSender(context), monkeypatch))
+    assert counter_value(context, WEBHOOK_FAILURES) == 1
     assert 'webhook delivery failed code="no answer"' in lines[-1]
 
 
-def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch):
+def test_consecutive_batches_are_signed_as_documented(context, outbox, monkeypatch):
     key, requests = b"0123456789abcdef", []
 
     async def serve(request: web.Request) -> web.Response:
@@ -226,50 +231,50 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
         async with TestServer(app) as server:
             secret = f"whsec_{base64.b64encode(key).decode()}"
             settings = WebhookSettings(url=str(server.make_url("/")), batch=1, secret=secret)
-            child.config = child.config.model_copy(update={"webhook": settings})
-            await run_until_backoff(WebhookSender(child), monkeypatch)
+            context.config = context.config.model_copy(update={"webhook": settings})
+            await run_until_backoff(WebhookSender(context), monkeypatch)
 
     add(outbox, range(3))
     asyncio.run(play())
     assert (requests, outbox.pending_event_count) == ([(True, "application/json", {})] * 3, 0)
 
 
-def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
-    (child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE).write_bytes(bytes(8_192))
-    asyncio.run(run_until_backoff(WebhookSender(child), monkeypatch))
+def test_outbox_file_being_created_is_waited_for(context, monkeypatch, lines):
+    (context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE).write_bytes(bytes(8_192))
+    asyncio.run(run_until_backoff(WebhookSender(context), monkeypatch))
     assert "cannot read webhook queue" in lines[-1]
 
 
-def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, lines):
+def test_events_lost_to_full_outbox_are_counted(context, outbox, receiver, send, lines):
     add(outbox, range(9_000), b'{"type":"%b"}' % (b"x" * 200))
     waiting = [event.sequence_number for event in outbox.pending_events(9_000)]
     assert 1_000 < len(waiting) < 8_000
     receiver.status_for = lambda _: 200 if len(receiver.requests) > 1 else 503
     send(3)
     assert receiver.accepted == waiting[:32]
-    assert counter_value(child, WEBHOOK_DROPPED) == 9_000 - len(waiting)
+    assert counter_value(context, WEBHOOK_DROPPED) == 9_000 - len(waiting)
     assert any(f"webhook events lost events={9_000 - len(waiting)}" in line for line in lines)
 
 
-def test_batch_size_is_limited_in_bytes(child):
-    path = str(child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE)
+def test_batch_size_is_limited_in_bytes(context):
+    path = str(context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE)
     EventOutbox.create(path, 4 << 20).close()
     outbox = EventOutbox.open_exclusive(path)
     add(outbox, range(30), b'{"type":"%b"}' % (b"x" * 50_000))
-    batch = WebhookSender(child).next_batch(outbox)
+    batch = WebhookSender(context).next_batch(outbox)
     assert [event.sequence_number for event in batch] == list(range(1, (1 << 20) // 50_011 + 1))
     outbox.last_delivered_sequence = 30
     add(outbox, range(30, 32), b'{"type":"%b"}' % (b"x" * (1 << 20)))
-    assert [event.sequence_number for event in WebhookSender(child).next_batch(outbox)] == [31], (
+    assert [event.sequence_number for event in WebhookSender(context).next_batch(outbox)] == [31], (
         "but never empty"
     )
 
 
-def test_reload_reduces_batch_size_at_once(child, outbox):
+def test_reload_reduces_batch_size_at_once(context, outbox):
     """Large batches may be the reason why the server fails."""
     add(outbox, range(9))
-    sender = WebhookSender(child)
-    child.config = child.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
+    sender = WebhookSender(context)
+    context.config = context.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
     assert [pending_event.sequence_number for pending_event in sender.next_batch(outbox)] == [
         1,
         2,
@@ -285,13 +290,13 @@ def test_the_same_events_have_the_same_id_whenever_they_are_sent():
     assert len(first["webhook-id"]) == len("msg_") + 32, "or a receiver drops others as known"
 
 
-def test_recreated_outbox_file_is_reopened(child, outbox):
-    webhook = WebhookSender(child)
+def test_recreated_outbox_file_is_reopened(context, outbox):
+    webhook = WebhookSender(context)
     assert webhook.open_outbox()
     first = webhook.outbox
     assert webhook.open_outbox()
     assert webhook.outbox is first
-    path = child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
+    path = context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
     path.rename(path.with_suffix(".old"))  # rename, so that the inode number is not reused
     assert not webhook.open_outbox()
     EventOutbox.create(str(path), MIN_FILE_BYTES).close()

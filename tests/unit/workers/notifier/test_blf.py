@@ -47,15 +47,15 @@ def config(config: Config) -> Config:
 class Harness:
     """Notifier with a watcher of bob; collects the NOTIFYs that workers are told to send."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child, self.now, self.wall_ms = child, 100.0, time.time_ns() // 1_000_000
+    def __init__(self, context: ChildProcessContext) -> None:
+        self.context, self.now, self.wall_ms = context, 100.0, time.time_ns() // 1_000_000
         self.start()
-        self.tracker = create_dialog_tracker(child, HybridClock())
+        self.tracker = create_dialog_tracker(context, HybridClock())
 
     def start(self) -> None:
-        tables = self.child.tables
-        subscriptions = create_subscription_store(self.child, HybridClock())
-        self.blf_states = NotifierProcess(self.child, subscriptions, tables.dialogs)
+        tables = self.context.tables
+        subscriptions = create_subscription_store(self.context, HybridClock())
+        self.blf_states = NotifierProcess(self.context, subscriptions, tables.dialogs)
         self.subscriptions = subscriptions
 
     def watch(
@@ -87,9 +87,9 @@ class Harness:
             self.wait_ms = self.blf_states.run_iteration(self.now, self.wall_ms)
         messages: dict[int, list[bytes]] = {}
         # the worker that receives the watcher's responses
-        owner = worker_index_for_call(self.child, hash_call_id(b"watching"))
-        for slot in self.child.tables.worker_table.active_slots():
-            for *_, data in self.child.tables.inbox(slot).pop_batch(100):
+        owner = worker_index_for_call(self.context, hash_call_id(b"watching"))
+        for slot in self.context.tables.worker_table.active_slots():
+            for *_, data in self.context.tables.inbox(slot).pop_batch(100):
                 assert data[0] != InternalMessage.NOTIFY or slot == owner
                 messages.setdefault(data[0], []).append(data[1:])
         return messages
@@ -100,20 +100,20 @@ class Harness:
 
 
 @pytest.fixture
-def harness(child: ChildProcessContext) -> Harness:
-    instance = Harness(child)
+def harness(context: ChildProcessContext) -> Harness:
+    instance = Harness(context)
     instance.run_notifier()
     return instance
 
 
 def test_notifier_is_idle_until_there_is_a_subscription(harness):
     assert harness.wait_ms == IDLE_SLEEP_MS
-    harness.child.change_ring_reader_waker.eventfds.extend(
+    harness.context.change_ring_reader_waker.eventfds.extend(
         [eventfd := os.eventfd(0, os.EFD_NONBLOCK)] * MAX_RING_READERS
     )
     (
-        harness.child.tables.changes.append_change(LOCATION, b"somebody"),
-        harness.child.change_ring_reader_waker.wake(),
+        harness.context.tables.changes.append_change(LOCATION, b"somebody"),
+        harness.context.change_ring_reader_waker.wake(),
     )
     assert os.eventfd_read(eventfd) == 1, "a change wakes the notifier"
     os.close(eventfd), harness.run_notifier(0.1)
@@ -123,7 +123,7 @@ def test_notifier_is_idle_until_there_is_a_subscription(harness):
     harness.run_notifier(0.1), harness.watch()
     (idle,) = harness.notified_bodies()
     assert harness.wait_ms == CHANGE_RING_POLL_INTERVAL_MS
-    assert not harness.child.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER), (
+    assert not harness.context.tables.changes.is_reader_sleeping(NOTIFIER_CHANGE_READER), (
         "it needs no wakeup while polling"
     )
     assert b"confirmed" not in idle
@@ -137,7 +137,7 @@ def test_registration_sets_presence_to_open(harness):
     harness.watch(b"presence")
     assert b"closed" in harness.notified_bodies()[-1]
     phone = Binding(b"sip:bob@192.0.2.2", b"c", 1)
-    assert commit_bindings(harness.child.tables.location, BOB, 0, [phone])
+    assert commit_bindings(harness.context.tables.location, BOB, 0, [phone])
     assert b"open" in harness.notified_bodies()[-1]
 
 
@@ -154,17 +154,17 @@ def test_all_changes_of_one_iteration_are_notified(harness, event, word):
         if event == b"dialog":
             harness.ring(user, number)
         else:
-            assert commit_bindings(harness.child.tables.location, user, 0, [phone])
+            assert commit_bindings(harness.context.tables.location, user, 0, [phone])
     assert [word in body for body in harness.notified_bodies()] == [True, True]
 
 
 def test_notifications_are_resent_after_process_crash(harness):
     harness.watch(), harness.ring(), harness.notified_bodies()
-    harness.child.tables.process_table.release_row(3)
+    harness.context.tables.process_table.release_row(3)
     (active,) = harness.notified_bodies()
     assert b"confirmed" in active
     assert InternalMessage.NOTIFY not in harness.run_notifier(70)
-    harness.child.tables.process_table.release_row(0)
+    harness.context.tables.process_table.release_row(0)
     assert InternalMessage.NOTIFY not in harness.run_notifier(61), (
         "a NOTIFY that was delivered long ago is not resent"
     )
@@ -176,7 +176,7 @@ def test_new_worker_learns_which_watchers_exceed_blf_limit(harness, monkeypatch)
     names = harness.run_notifier()[InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT][-1]
     assert (b"104" in names, b"105" in names) == (True, True)
     assert InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT not in harness.run_notifier()
-    harness.child.tables.process_table.claim_row(4, 4_243, "udp worker 2", 1_001)
+    harness.context.tables.process_table.claim_row(4, 4_243, "udp worker 2", 1_001)
     assert harness.run_notifier()[InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT]
 
 
@@ -191,7 +191,7 @@ def test_removed_dialog_clears_blf_state(harness, cause):
     harness.watch(), harness.ring()
     assert b"confirmed" in harness.notified_bodies()[-1]
     harness.run_notifier(70)
-    tables, key = harness.child.tables, harness.call.key
+    tables, key = harness.context.tables, harness.call.key
     if cause != "it is told":
         tables.dialogs.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
     assert tables.dialogs.commit(key, tables.dialogs.read_with_commit_stamp(key)[1], None, 0, 0)
@@ -222,7 +222,7 @@ def test_notifier_sends_heartbeats_while_scanning_dialogs(harness, pauses, monke
     for table, reads in ((SCRIPT_TABLES, 0), (DIALOGS, 1)):
         pauses.clear()
         for _ in range(2):
-            harness.child.tables.changes.append_stripe_change(table, 0)
+            harness.context.tables.changes.append_stripe_change(table, 0)
         harness.run_notifier(0.1)
         assert bool(pauses) == reads
         pauses.clear(), harness.run_notifier(0.1)
@@ -234,7 +234,7 @@ def test_locked_subscription_is_retried_a_minute_later(harness):
     harness.subscriptions.terminate_silently(
         BOB, subscription_id(b"watching", b"t"), harness.wall_ms
     )
-    table, counters = harness.subscriptions.table, harness.child.tables.process_table
+    table, counters = harness.subscriptions.table, harness.context.tables.process_table
     table.lock_stripe(table.hash_key(BOB) & table.lock_stripe_mask)
     harness.run_notifier(0.2)
     assert (table.count, counters.counter_total(LOCK_TIMEOUTS)) == (1, 1)
@@ -246,9 +246,9 @@ def test_locked_subscription_is_retried_a_minute_later(harness):
 def test_reload_enables_caller_identity_in_blf(harness):
     harness.watch(), harness.ring()
     (plain,) = harness.notified_bodies()
-    config = harness.child.config
+    config = harness.context.config
     shows = config.dialog.model_copy(update={"lamps_show_callers": True})
-    harness.child.config = config.model_copy(update={"dialog": shows})
+    harness.context.config = config.model_copy(update={"dialog": shows})
     (body,) = harness.notified_bodies()
     assert b"alice" in body
     assert b"alice" not in plain
@@ -258,17 +258,17 @@ def test_domain_added_by_reload_is_recognized(harness):
     harness.watch(), harness.notified_bodies()
     harness.ring(b"bob@198.51.100.7")
     assert harness.notified_bodies() == []
-    config = harness.child.config
+    config = harness.context.config
     node = config.node.model_copy(update={"domains": (*config.node.domains, "198.51.100.7")})
-    harness.child.config = config.model_copy(update={"node": node})
+    harness.context.config = config.model_copy(update={"node": node})
     assert b"confirmed" in harness.notified_bodies()[-1]
 
 
-def test_address_in_domain_table_maps_to_first_domain(child):
-    child.tables.row_lists = lists = SharedRowLists.create(
+def test_address_in_domain_table_maps_to_first_domain(context):
+    context.tables.row_lists = lists = SharedRowLists.create(
         None, LISTS_IN_DOMAIN_AND_ADDRESS_FILE, 9_000
     )
-    harness = Harness(child)
+    harness = Harness(context)
     harness.watch(), harness.notified_bodies()
     harness.ring(b"bob@198.51.100.7")
     assert harness.notified_bodies() == []
@@ -280,17 +280,19 @@ def test_address_in_domain_table_maps_to_first_domain(child):
 @pytest.mark.parametrize("dead", [False, True])
 def test_calls_are_probed_when_their_end_may_have_been_missed(dead, harness):
     harness.watch(), harness.ring(), harness.notified_bodies()
-    harness.child.predecessor_last_heartbeat_at = float(dead)
+    harness.context.predecessor_last_heartbeat_at = float(dead)
     harness.start()
     harness.blf_states.run_iteration(harness.now, harness.wall_ms)
-    owner = worker_index_for_call(harness.child, hash_call_id(harness.call.key.partition(b"\0")[0]))
-    probes = [data for *_, data in harness.child.tables.inbox(owner).pop_batch(9)]
+    owner = worker_index_for_call(
+        harness.context, hash_call_id(harness.call.key.partition(b"\0")[0])
+    )
+    probes = [data for *_, data in harness.context.tables.inbox(owner).pop_batch(9)]
     assert (bytes((InternalMessage.PING_DIALOG,)) + harness.call.key in probes) != dead
 
 
-def test_backup_node_sends_no_notify_until_it_becomes_active(child):
-    child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
-    harness = Harness(child)
+def test_backup_node_sends_no_notify_until_it_becomes_active(context):
+    context.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
+    harness = Harness(context)
     harness.watch(), harness.ring()
     assert len(harness.run_notifier()[InternalMessage.NOTIFY]) == 1, (
         "the subscription belongs to this node"
@@ -319,11 +321,11 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
 
 
 @pytest.mark.parametrize("takes_over", [False, True])
-def test_calls_taken_over_without_watchers_are_probed_later(takes_over, child):
-    child.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
+def test_calls_taken_over_without_watchers_are_probed_later(takes_over, context):
+    context.tables.cluster = page = SharedClusterState.create(None, 7, ("vip",))
     page.set_sharing_tag_state(b"vip", 1 << 16 | 7, active=False)
-    child.predecessor_last_heartbeat_at = 1.0
-    harness = Harness(child)
+    context.predecessor_last_heartbeat_at = 1.0
+    harness = Harness(context)
     harness.ring()
     if takes_over:
         page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)

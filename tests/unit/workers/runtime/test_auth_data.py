@@ -60,9 +60,9 @@ def config(tmp_path: Path) -> Config:
 
 
 @pytest.fixture
-def tables(child: ChildProcessContext) -> AccessControlTables:
-    assert child.tables.access_tables is not None
-    return child.tables.access_tables
+def tables(context: ChildProcessContext) -> AccessControlTables:
+    assert context.tables.access_tables is not None
+    return context.tables.access_tables
 
 
 def cache_of(tables: AccessControlTables) -> UserCache:
@@ -70,7 +70,7 @@ def cache_of(tables: AccessControlTables) -> UserCache:
 
 
 @pytest.mark.parametrize("realm", ["example.com", "voice"])
-def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
+def test_auth_drop_removes_all_cache_entries_of_user(context, tables, realm):
     """When a realm covers several domains, the cache key also includes the domain."""
     keys = [
         subscriber_cache_key(b"carol", each.encode(), domain, full)
@@ -80,13 +80,13 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
     ]
     for key in keys:
         cache_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
-    child.config = child.config.model_copy(
+    context.config = context.config.model_copy(
         update={
-            "node": child.config.node.model_copy(update={"domains": ("example.org",)}),
-            "auth": child.config.auth.model_copy(update={"realm": realm}),
+            "node": context.config.node.model_copy(update={"domains": ("example.org",)}),
+            "auth": context.config.auth.model_copy(update={"realm": realm}),
         }
     )
-    commands = CommandRegistry(child)
+    commands = CommandRegistry(context)
     for key in keys[:-1]:
         cache_of(tables).invalidate(key)
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
@@ -100,43 +100,43 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
     assert tables.query_cache.count == 0
 
 
-def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
-    node = child.config.node.model_copy(update={"domains": ("a.example", "b.example")})
-    child.config = child.config.model_copy(update={"node": node})
+def test_auth_drop_accepts_domain_known_only_to_database(context, tables):
+    node = context.config.node.model_copy(update={"domains": ("a.example", "b.example")})
+    context.config = context.config.model_copy(update={"node": node})
     for domain in (b"listed.example", b"Voice", b"a.example", b"b.example"):
         key = subscriber_cache_key(b"carol", b"Voice", domain, b"")
         cache_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
-    auth = child.config.auth.model_copy(update={"realm": "Voice"})
-    child.config = child.config.model_copy(update={"auth": auth})
-    assert CommandRegistry(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
+    auth = context.config.auth.model_copy(update={"realm": "Voice"})
+    context.config = context.config.model_copy(update={"auth": auth})
+    assert CommandRegistry(context).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
     assert tables.query_cache.count == 0
 
 
-def test_auth_drop_without_user_clears_cache(child, tables):
+def test_auth_drop_without_user_clears_cache(context, tables):
     for number in range(50):
         cache_of(tables).store_result(b"s%d" % number, RESULT_FOUND, b"\1", int(time.time()))
-    assert CommandRegistry(child).call("auth_drop", []) == "OK"
+    assert CommandRegistry(context).call("auth_drop", []) == "OK"
     assert tables.query_cache.count == 0
 
 
-def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
+def test_next_query_discards_timed_out_queries(context, tmp_path_factory):
     world = World(tmp_path_factory.mktemp("world"))
-    child.change_reader_eventfds = [-1] * 9  # no reader needs a wakeup
-    client = StorageClient(child, world.worker)
+    context.change_reader_eventfds = [-1] * 9  # no reader needs a wakeup
+    client = StorageClient(context, world.worker)
     for seconds in (0, LATE_QUERY_RESULT_WAIT_S + 1, 0):
         client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
         world.wait(seconds)
     assert list(client.in_flight_queries) == [3]
 
 
-def test_lists_complete_with_first_version_storage_status(child, tables):
-    lists = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+def test_lists_complete_with_first_version_storage_status(context, tables):
+    lists = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None)  # type: ignore[arg-type]
     lists.applied_version_by_table = dict.fromkeys(lists.applied_version_by_table, 1)
     assert not lists.is_initial_load_done, "no storage status has been published yet"
     status = {"databases": [{"state": "up"}], "loaded": True}
-    child.tables.storage_status.write(orjson.dumps(status))
+    context.tables.storage_status.write(orjson.dumps(status))
     assert lists.is_initial_load_done
-    child.tables.storage_status.write(orjson.dumps({**status, "away": False}))
+    context.tables.storage_status.write(orjson.dumps({**status, "away": False}))
     assert not lists.is_initial_load_done
 
 
@@ -150,22 +150,22 @@ def test_lists_complete_with_first_version_storage_status(child, tables):
     ],
 )
 def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
-    child, tables, states, loaded, is_complete
+    context, tables, states, loaded, is_complete
 ):
-    lists = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+    lists = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None)  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.has_digest_algorithms = (
         dict.fromkeys(lists.applied_version_by_table, 1),
         True,
     )
     databases = [{"state": state} for state in states]
     status = {"databases": databases, "loaded": loaded, "away": False, "lists": True}
-    child.tables.storage_status.write(orjson.dumps(status))
+    context.tables.storage_status.write(orjson.dumps(status))
     assert lists.is_initial_load_done == is_complete
 
 
-def test_a_list_is_read_once(child, tables):
+def test_a_list_is_read_once(context, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
-    lists = DatabaseTableCacheLoader(child, tables, worker, lambda kind, fields, pending: None)
+    lists = DatabaseTableCacheLoader(context, tables, worker, lambda kind, fields, pending: None)
     lists.query_table(ADDRESS_TABLE_LIST_ID)
     # retry time, in case no result arrives
     assert 5.0 < lists.next_query_at_by_table[ADDRESS_TABLE_LIST_ID] < 60
@@ -178,8 +178,8 @@ def test_a_list_is_read_once(child, tables):
 
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
-def test_missing_table_keeps_previous_list(child, tables, known, generation):
-    lists = DatabaseTableCacheLoader(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
+def test_missing_table_keeps_previous_list(context, tables, known, generation):
+    lists = DatabaseTableCacheLoader(context, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
     page, index = tables.locate_shared_table_copy(ADDRESS_TABLE_LIST_ID)
     for _ in range(known):
         page.publish_rows(index, [])
@@ -193,9 +193,9 @@ def test_missing_table_keeps_previous_list(child, tables, known, generation):
 class ListLoadingWorker:
     """Worker that loads lists from a fake database."""
 
-    def __init__(self, child: ChildProcessContext, directory: Path, first: bool) -> None:
-        child = copy.copy(child)
-        child.is_first_process_of_role = first
+    def __init__(self, context: ChildProcessContext, directory: Path, first: bool) -> None:
+        context = copy.copy(context)
+        context.is_first_process_of_role = first
         self.world = World(directory)
         self.query_kinds: list[int] = []
         self.status = {
@@ -203,7 +203,7 @@ class ListLoadingWorker:
             QueryKind.ADDRESSES: QueryStatus.UNAVAILABLE,
         }
         self.lists = DatabaseTableCacheLoader(
-            child, child.tables.access_tables, self.world.worker, self.query
+            context, context.tables.access_tables, self.world.worker, self.query
         )
 
     def query(self, kind: int, _fields: object, pending: Pending) -> None:
@@ -227,10 +227,10 @@ class ListLoadingWorker:
         return all(domains.is_local_host(b"new.example") for domains in domain_sets)
 
 
-def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_factory):
+def test_one_worker_loads_lists_and_all_apply_them(context, tables, tmp_path_factory):
     """A missing table is retried rarely; an unreachable database is retried soon."""
-    other = ListLoadingWorker(child, tmp_path_factory.mktemp("other"), first=False)
-    first = ListLoadingWorker(child, tmp_path_factory.mktemp("first"), first=True)
+    other = ListLoadingWorker(context, tmp_path_factory.mktemp("other"), first=False)
+    first = ListLoadingWorker(context, tmp_path_factory.mktemp("first"), first=True)
     assert first.play(1) == sorted(QUERY_KIND_BY_LIST_ID.values())
     assert first.play(9) == [QueryKind.ADDRESSES]
     assert first.lists.applied_version_by_table[DIALPLAN_TABLE_LIST_ID], (
@@ -254,8 +254,8 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     assert other.serves
 
 
-def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_path_factory):
-    worker, served = ListLoadingWorker(child, tmp_path_factory.mktemp("own"), first=False), []
+def test_a_list_that_changes_while_it_is_read_is_read_again(context, tables, tmp_path_factory):
+    worker, served = ListLoadingWorker(context, tmp_path_factory.mktemp("own"), first=False), []
     page, index = tables.locate_shared_table_copy(DOMAIN_TABLE_LIST_ID)
     page.publish_rows(index, [[b"new.example", None, b"0"]])
     checksum_at = page._buffer_offset(page._list_offset(index), 1) + 8
@@ -271,10 +271,10 @@ def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_p
 
 
 def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
-    child, tables, tmp_path_factory, lines
+    context, tables, tmp_path_factory, lines
 ):
     workers = [
-        ListLoadingWorker(child, tmp_path_factory.mktemp(f"{first}"), first=first)
+        ListLoadingWorker(context, tmp_path_factory.mktemp(f"{first}"), first=first)
         for first in (True, False)
     ]
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
@@ -310,9 +310,9 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
 
 
 def test_serving_worker_applies_long_list_incrementally_and_once(
-    child, tables, tmp_path_factory, lines, monkeypatch
+    context, tables, tmp_path_factory, lines, monkeypatch
 ):
-    worker, groups = ListLoadingWorker(child, tmp_path_factory.mktemp("own"), first=True), []
+    worker, groups = ListLoadingWorker(context, tmp_path_factory.mktemp("own"), first=True), []
     worker.lists.next_query_at_by_table = dict.fromkeys(QUERY_KIND_BY_LIST_ID, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
@@ -344,22 +344,22 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
 
 
 @pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_LIST_ID))
-def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
-    lists, results = DatabaseTableCacheLoader(child, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
+def test_worker_waits_for_each_list_that_storage_supports(context, tables, lacking):
+    lists, results = DatabaseTableCacheLoader(context, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.has_digest_algorithms = (
         dict.fromkeys(lists.applied_version_by_table, 1) | {lacking: 0},
         True,
     )
     for more in ({}, {"lists": True}):
         status = {"databases": [{"state": "up"}], "loaded": True, **more}
-        child.tables.storage_status.write(orjson.dumps(status))
+        context.tables.storage_status.write(orjson.dumps(status))
         results.append(lists.is_initial_load_done)
     assert results == [lacking == DIALPLAN_TABLE_LIST_ID, False]
 
 
-def test_user_credentials_are_shared_with_other_workers(child):
-    broadcast_credentials_result(child, b"news")
-    messages = [[data for *_, data in child.tables.inbox(index).pop_batch(9)] for index in (0, 1)]
+def test_user_credentials_are_shared_with_other_workers(context):
+    broadcast_credentials_result(context, b"news")
+    messages = [[data for *_, data in context.tables.inbox(index).pop_batch(9)] for index in (0, 1)]
     assert messages == [[], [bytes((InternalMessage.CREDENTIALS_RESULT,)) + b"news"]]
 
 
@@ -369,20 +369,20 @@ def features_with(auth):
     return features
 
 
-def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
+def test_hashes_are_not_queried_when_policy_supplies_passwords(context, tables):
     query_kinds: list[int] = []
     for asks_policy in (True, False):
         auth = SimpleNamespace(uses_policy_passwords=asks_policy)
         worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
         lists = DatabaseTableCacheLoader(
-            child, tables, worker, lambda kind, fields, pending: query_kinds.append(kind)
+            context, tables, worker, lambda kind, fields, pending: query_kinds.append(kind)
         )
         lists.query_digest_algorithms()
         assert lists.has_digest_algorithms == asks_policy
     assert query_kinds == [QueryKind.HASHES]
 
 
-def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
+def test_only_digest_algorithms_with_stored_hashes_are_offered(context, tables):
     offered: list[tuple[bool, ...]] = []
     auth = SimpleNamespace(uses_policy_passwords=False, set_available_hashes=offered.append)
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
@@ -391,7 +391,7 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
         pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
     lists = DatabaseTableCacheLoader(
-        child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), finish_query
+        context, tables, SimpleNamespace(now=5.0, features=features_with(auth)), finish_query
     )  # type: ignore[arg-type]
     lists.query_digest_algorithms(), lists.query_digest_algorithms()
     assert offered == [(True, True, False), (True, False, True)]
@@ -412,14 +412,14 @@ def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     assert len(offered) == 2
 
 
-def test_nonces_are_unique_per_node_and_worker(child):
+def test_nonces_are_unique_per_node_and_worker(context):
     """Otherwise one phone's first request could count as another phone's second."""
-    config, nonces = child.config, set()
-    for anycast, node, child.index in product((False, True), (1, 2), (0, 1)):
+    config, nonces = context.config, set()
+    for anycast, node, context.index in product((False, True), (1, 2), (0, 1)):
         cluster = config.cluster.model_copy(update={"anycast": anycast})
         own = config.node.model_copy(update={"id": node})
-        child.config = config.model_copy(update={"cluster": cluster, "node": own})
-        nonce = create_nonces(child, config.auth).generate(9, b"example.com", 0, b"")
+        context.config = config.model_copy(update={"cluster": cluster, "node": own})
+        nonce = create_nonces(context, config.auth).generate(9, b"example.com", 0, b"")
         assert (int(nonce[12:16], 16) == node) == anycast
         nonces.add(nonce)
     assert len(nonces) == 8
@@ -455,12 +455,12 @@ def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
     tables.close(clean=True)
 
 
-def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeypatch):
+def test_timekeeper_removes_expired_cache_entries(context, tables, pauses, monkeypatch):
     user_cache = cache_of(tables)
     now = int(time.time())
     user_cache.store_result(b"sr\0known", RESULT_FOUND, b"", now)
     user_cache.store_result(b"sr\0absent", RESULT_NOT_FOUND, b"", now)
-    sweeper, left = TableSweeper(child), []
+    sweeper, left = TableSweeper(context), []
     for seconds in (9, 10):
         sweeper.tick(float(seconds), now + seconds)
         left.append(tables.query_cache.count)
@@ -469,7 +469,10 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
     tables.query_cache.lock_stripe(hashed & tables.query_cache.lock_stripe_mask)
     sweeper.expire_lookup_cache(now + 1000)
     tables.query_cache.arena.unlock(tables.query_cache.stripe_lock_offset(hashed))
-    assert (tables.query_cache.count, child.tables.process_table.counter_total(LOCK_TIMEOUTS)) == (
+    assert (
+        tables.query_cache.count,
+        context.tables.process_table.counter_total(LOCK_TIMEOUTS),
+    ) == (
         1,
         1,
     )

@@ -50,7 +50,7 @@ from workers.system.clocks import monotonic_ms
 
 
 def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildSlot:
-    child_slot = ChildSlot(ChildSpec("udp worker", lambda child: 0), 0, 3, was_ever_ready=ever_up)
+    child_slot = ChildSlot(ChildSpec("udp worker", lambda context: 0), 0, 3, was_ever_ready=ever_up)
     child_slot.ready_at, child_slot.sigabrt_sent_at = 1.0 if up else None, 2.0 if hung else None
     return child_slot
 
@@ -142,10 +142,10 @@ def test_exit_descriptions():
 
 
 def test_titles_count_from_one():
-    spec = ChildSpec("udp worker", lambda child: 0, reads_sip_udp_sockets=True)
+    spec = ChildSpec("udp worker", lambda context: 0, reads_sip_udp_sockets=True)
     assert [spec.process_title(index) for index in range(2)] == ["udp worker 1", "udp worker 2"]
-    assert ChildSpec("streams", lambda child: 0, count=2).process_title(1) == "streams 2"
-    assert ChildSpec("control", lambda child: 0).process_title(0) == "control"
+    assert ChildSpec("streams", lambda context: 0, count=2).process_title(1) == "streams 2"
+    assert ChildSpec("control", lambda context: 0).process_title(0) == "control"
 
 
 # -- Supervisor resources: readiness reports ------------------------------------------------------
@@ -238,32 +238,32 @@ UNEXPECTED = "unexpected error error=ValueError('x') trace=\"  File"
         (ValueError("x"), ExitCode.BOOT_FAILED, ExitCode.CRASHED, [UNEXPECTED]),
     ],
 )
-def test_child_maps_errors_to_exit_status(error, at_start, later, logged, child, lines):
-    def fail(child: ChildProcessContext) -> int:
+def test_child_maps_errors_to_exit_status(error, at_start, later, logged, context, lines):
+    def fail(context: ChildProcessContext) -> int:
         raise error
 
-    assert run_child_entry_point(child, ChildSpec("x", lambda child: 0)) == 0
-    assert run_child_entry_point(child, ChildSpec("x", fail)) == at_start
-    child.heartbeat()
-    assert run_child_entry_point(child, ChildSpec("x", fail)) == later
+    assert run_child_entry_point(context, ChildSpec("x", lambda context: 0)) == 0
+    assert run_child_entry_point(context, ChildSpec("x", fail)) == at_start
+    context.heartbeat()
+    assert run_child_entry_point(context, ChildSpec("x", fail)) == later
     for line, expected in zip(lines, logged * (3 - len(logged)), strict=True):
         assert f"]: {expected}" in line
 
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_child_may_prepare_slowly_and_applies_revision_on_commit(
-    child: ChildProcessContext, lines, fails
+    context: ChildProcessContext, lines, fails
 ):
     def prepare(candidate: ChildProcessContext) -> ReloadCommitCallback | None:
         prepared.append(candidate)
         if fails:
             raise ValueError("no")
-        return None if len(prepared) < 2 else lambda: committed.append(child.policy_bytecode)
+        return None if len(prepared) < 2 else lambda: committed.append(context.policy_bytecode)
 
-    prepared, committed, reload_state, results = [], [], child.config_reload_state, []
-    child.prepare_reload = prepare
+    prepared, committed, reload_state, results = [], [], context.config_reload_state, []
+    context.prepare_reload = prepare
     (
-        reload_state.store_revision(ConfigRevision(child.config, b"new")),
+        reload_state.store_revision(ConfigRevision(context.config, b"new")),
         reload_state.propose_new_config(),
     )
     for step in (
@@ -273,12 +273,12 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
         lambda: reload_state.commit_or_abort_reload(should_commit=not fails),
         int,
     ):
-        step(), child.heartbeat()
+        step(), context.heartbeat()
         results.append(
             (
-                reload_state.can_process_apply_config(child.process_row),
-                child.policy_bytecode,
-                reload_state.get_active_revision(child.process_row),
+                reload_state.can_process_apply_config(context.process_row),
+                context.policy_bytecode,
+                reload_state.get_active_revision(context.process_row),
             )
         )
     if fails:
@@ -288,45 +288,47 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
         assert results == [(None, b"", 1), *[(True, b"", 1)] * 2, *[(True, b"new", 2)] * 2]
         assert (prepared, prepared[0].tables, committed) == (
             [prepared[0]] * 2,
-            child.tables,
+            context.tables,
             [b"new"],
         )
 
 
-def test_committed_revision_is_applied_even_after_next_offer(child: ChildProcessContext):
-    reload_state, results = child.config_reload_state, []
+def test_committed_revision_is_applied_even_after_next_offer(context: ChildProcessContext):
+    reload_state, results = context.config_reload_state, []
     for script, is_committed in ((b"second", True), (b"third", False), (b"fourth", False)):
         (
-            reload_state.store_revision(ConfigRevision(child.config, script)),
+            reload_state.store_revision(ConfigRevision(context.config, script)),
             reload_state.propose_new_config(),
         )
-        child.heartbeat()
+        context.heartbeat()
         reload_state.commit_or_abort_reload(is_committed)
-        results.append((child.policy_bytecode, reload_state.get_active_revision(child.process_row)))
-    child.heartbeat()
-    assert (results, child.policy_bytecode) == (
+        results.append(
+            (context.policy_bytecode, reload_state.get_active_revision(context.process_row))
+        )
+    context.heartbeat()
+    assert (results, context.policy_bytecode) == (
         [(b"", 1), (b"second", 2), (b"second", 2)],
         b"second",
     )
 
 
-def test_rejected_revision_leaves_no_state(child: ChildProcessContext):
-    reload_state = child.config_reload_state
+def test_rejected_revision_leaves_no_state(context: ChildProcessContext):
+    reload_state = context.config_reload_state
     (
-        reload_state.store_revision(ConfigRevision(child.config, b"refused")),
+        reload_state.store_revision(ConfigRevision(context.config, b"refused")),
         reload_state.propose_new_config(),
     )
-    child.heartbeat()
+    context.heartbeat()
     reload_state.commit_or_abort_reload(should_commit=False)
     ConfigReloadApplier(reload_state, 5)  # a newly forked child
     assert reload_state.get_active_revision(5) == 1
     (
-        reload_state.store_revision(ConfigRevision(child.config, b"good")),
+        reload_state.store_revision(ConfigRevision(context.config, b"good")),
         reload_state.propose_new_config(),
         reload_state.commit_or_abort_reload(should_commit=True),
     )
-    child.heartbeat_and_yield()
-    assert child.policy_bytecode == b"good"
+    context.heartbeat_and_yield()
+    assert context.policy_bytecode == b"good"
     successor = SharedConfigReloadState(fd=reload_state.fd)  # as seen by the upgraded program
     assert (
         successor.proposed_revision_number,
@@ -336,13 +338,13 @@ def test_rejected_revision_leaves_no_state(child: ChildProcessContext):
     ) == (3, 3, 3, 3)
 
 
-def test_long_traceback_is_logged_from_its_end(child, lines):
-    def fail(child: ChildProcessContext, depth: int = 40) -> int:
+def test_long_traceback_is_logged_from_its_end(context, lines):
+    def fail(context: ChildProcessContext, depth: int = 40) -> int:
         if depth % 2:  # alternate two lines, because Python collapses repeated frames
-            return fail(child, depth - 1)
-        return fail(child, depth - 1) if depth else int("the last line")
+            return fail(context, depth - 1)
+        return fail(context, depth - 1) if depth else int("the last line")
 
-    assert run_child_entry_point(child, ChildSpec("x", fail)) == ExitCode.BOOT_FAILED
+    assert run_child_entry_point(context, ChildSpec("x", fail)) == ExitCode.BOOT_FAILED
     assert "in run_target" not in lines[-1]
 
 
@@ -355,19 +357,19 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
     del sys.modules["some_process"]
 
 
-def test_lost_events_are_counted(child):
-    child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
-    context = ChildProcessContext(
+def test_lost_events_are_counted(context):
+    context.tables = dataclasses.replace(context.tables, events=Inbox.create(None, 4_096))
+    third = ChildProcessContext(
         int,
-        tables=child.tables,
+        tables=context.tables,
         process_row=3,
-        config_reload_state=child.config_reload_state,
-        log=child.log,
+        config_reload_state=context.config_reload_state,
+        log=context.log,
     )
     for number in range(100):
-        context.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
-    lost = 100 - len(child.tables.events.pop_batch(100))
-    assert child.tables.process_table.counters(3).get(EVENTS_LOST) == lost > 0
+        third.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
+    lost = 100 - len(context.tables.events.pop_batch(100))
+    assert context.tables.process_table.counters(3).get(EVENTS_LOST) == lost > 0
 
 
 def test_child_logs_failure_to_acquire_resources(log, lines):
@@ -382,10 +384,12 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
     assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]
 
 
-def test_heartbeat_records_current_time(child: ChildProcessContext) -> None:
-    child.process_row, started_at = 3, monotonic_ms()
-    child.heartbeat()
-    assert started_at <= child.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()
+def test_heartbeat_records_current_time(context: ChildProcessContext) -> None:
+    context.process_row, started_at = 3, monotonic_ms()
+    context.heartbeat()
+    assert (
+        started_at <= context.tables.process_table.read_row(3).last_heartbeat_at <= monotonic_ms()
+    )
 
 
 def test_revisions_are_counted_from_initial_number():
@@ -398,14 +402,14 @@ def test_revisions_are_counted_from_initial_number():
     os.close(reload_state.fd)
 
 
-def test_helper_fork_does_not_report_ready_for_parent(child: ChildProcessContext) -> None:
-    child.disable_heartbeat()
-    child.heartbeat()
-    assert not child.is_ready
+def test_helper_fork_does_not_report_ready_for_parent(context: ChildProcessContext) -> None:
+    context.disable_heartbeat()
+    context.heartbeat()
+    assert not context.is_ready
 
 
-def test_idle_wait_is_shorter_than_hang_timeout(child: ChildProcessContext) -> None:
-    assert child.max_sleep_s == 2.0
-    workers = child.config.workers.model_copy(update={"hang_seconds": 0.5})
-    child.config = child.config.model_copy(update={"workers": workers})
-    assert child.max_sleep_s == 0.125
+def test_idle_wait_is_shorter_than_hang_timeout(context: ChildProcessContext) -> None:
+    assert context.max_sleep_s == 2.0
+    workers = context.config.workers.model_copy(update={"hang_seconds": 0.5})
+    context.config = context.config.model_copy(update={"workers": workers})
+    assert context.max_sleep_s == 0.125

@@ -168,32 +168,32 @@ def banned(flood: GuardSetup) -> dict[str, int]:
     return {format_source_key(source): round(left_ms / 1_000) for source, left_ms in listed}
 
 
-def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, tmp_path):
+def test_ban_survives_restart_unless_source_is_now_trusted(context, config, log, tmp_path):
     (directory := tmp_path / "own").mkdir()
     node = config.node.model_copy(update={"runtime_dir": directory})
     flood = FloodSettings(wrong_passwords=9)
-    child.config = config.model_copy(update={"node": node, "flood": flood})
-    child.tables = open_shared_tables(child.config, log)
-    bans = create_ban_manager(child)
+    context.config = config.model_copy(update={"node": node, "flood": flood})
+    context.tables = open_shared_tables(context.config, log)
+    bans = create_ban_manager(context)
     hosts = {f"10.0.{number // 250}.{number % 250}" for number in range(1_100)}
     for host in (*hosts, "198.51.100.1"):
         assert bans.ban(host, 300)
-    child.tables.close(clean=True)
+    context.tables.close(clean=True)
     flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": ["198.51.100.0/24"]})
-    child.tables = open_shared_tables(child.config.model_copy(update={"flood": flood}), log)
-    banned = dict(child.tables.flood_sources.list_bans(monotonic_ms()))
+    context.tables = open_shared_tables(context.config.model_copy(update={"flood": flood}), log)
+    banned = dict(context.tables.flood_sources.list_bans(monotonic_ms()))
     assert len(banned) > 1_050, "except a few that find no free slot in their set"
     assert {*map(format_source_key, banned)} <= hosts
     assert all(200_000 < left_ms <= 300_000 for left_ms in banned.values())
-    child.tables.close(clean=True)
+    context.tables.close(clean=True)
 
 
-def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_path):
+def test_ban_applies_on_peers_unless_they_trust_source(context, config, log, tmp_path):
     nodes = []
     for name, trusted in (("one", "10.0.0.0/8"), ("other", "198.51.100.0/24")):
         (directory := tmp_path / name).mkdir()
         node = config.node.model_copy(update={"runtime_dir": directory})
-        peer = copy.copy(child)
+        peer = copy.copy(context)
         flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": [trusted]})
         peer.config = config.model_copy(update={"node": node, "flood": flood})
         peer.tables = open_shared_tables(peer.config, log)
@@ -293,10 +293,10 @@ def test_displaced_sources_are_counted(flood):
     assert flood.counters.get(ids.FLOOD_DISPLACED) > 100
 
 
-def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
+def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
     from workers.udp.datagrams import is_dropped_by_flood_guard
 
-    assert create_flood_guard(child, create_ban_manager(child)) is None
+    assert create_flood_guard(context, create_ban_manager(context)) is None
     settings = {
         "enabled": True,
         "reqs_density_per_unit": 3,
@@ -305,11 +305,11 @@ def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
         "remove_latency": 500,
     }
     flood = Config.model_validate({"flood": settings}).flood
-    child.config = config.model_copy(update={"flood": flood})
+    context.config = config.model_copy(update={"flood": flood})
     (other := tmp_path / "elsewhere").mkdir()
     elsewhere = config.node.model_copy(update={"runtime_dir": other})
-    child.tables = open_shared_tables(child.config.model_copy(update={"node": elsewhere}), log)
-    guard = create_flood_guard(child, create_ban_manager(child))
+    context.tables = open_shared_tables(context.config.model_copy(update={"node": elsewhere}), log)
+    guard = create_flood_guard(context, create_ban_manager(context))
     assert guard is not None
     guard.now_ms = 1
     assert (
@@ -326,16 +326,16 @@ def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
         )
         == 5
     )
-    assert child.tables.process_table.counter_total(ids.FLOOD_STOPPED) == 5
-    assert child.tables.process_table.counters(child.process_row).get(ids.FLOOD_BANS) == 1
-    bans = create_ban_manager(child)
+    assert context.tables.process_table.counter_total(ids.FLOOD_STOPPED) == 5
+    assert context.tables.process_table.counters(context.process_row).get(ids.FLOOD_BANS) == 1
+    bans = create_ban_manager(context)
     assert bans is not None
     bans.count_wrong_password("192.0.2.9")  # a wrong password counts for a minute
-    writer = ScriptTableContext(1, HybridClock(), wall_ms, child.tables.process_table.counters(0))
-    counted = ScriptTable(BANS_TABLE_NAME, child.tables.script_tables[BANS_TABLE_NAME], 0, writer)
+    writer = ScriptTableContext(1, HybridClock(), wall_ms, context.tables.process_table.counters(0))
+    counted = ScriptTable(BANS_TABLE_NAME, context.tables.script_tables[BANS_TABLE_NAME], 0, writer)
     _, ends_ms = counted.get_with_expiry("wrong 192.0.2.9")
     assert 0 < ends_ms - wall_ms() <= 60_000
-    child.tables.close(clean=True)
+    context.tables.close(clean=True)
 
 
 # -- OpenSIPS-compatible commands for pipes and bans ----------------------------------------------
@@ -346,8 +346,8 @@ def now() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def test_rl_list_finds_pipe_by_its_full_long_name(child, now):
-    child.tables.pipes.check_request(b"n" * 200, 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
-    result = CommandRegistry(child).call("rl_list", {"pipe": "n" * 200})
+def test_rl_list_finds_pipe_by_its_full_long_name(context, now):
+    context.tables.pipes.check_request(b"n" * 200, 10, ALGORITHM_SLOT_BASED_TAILDROP, now)
+    result = CommandRegistry(context).call("rl_list", {"pipe": "n" * 200})
     assert result["Pipe"]["counter"] == 1
     assert result["Pipe"]["id"].startswith("n" * 47 + "~")

@@ -33,14 +33,14 @@ def config(config: Config) -> Config:
     return config.model_copy(update={"media": media})
 
 
-def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
+def test_media_relay_is_disabled_for_all_workers(context, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker = World(tmp_path / "w").worker
-    follower = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda *_: None))
-    follower.set_relays_and_hold_music(build_media_relay_sets(child.config.media, {}), "")
+    follower = MediaRelayUpdater(context, worker, MediaRelaySockets(lambda *_: None))
+    follower.set_relays_and_hold_music(build_media_relay_sets(context.config.media, {}), "")
     media = worker.features.get(MediaAnchor)
     assert isinstance(media, MediaAnchor)
-    commands = CommandRegistry(child)
+    commands = CommandRegistry(context)
 
     def chosen(number: int = 0) -> set[str]:
         keys = [b"%d" % number for number in range(32)]
@@ -58,14 +58,14 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     assert chosen() == {"192.0.2.8:2223"}
     assert chosen(3) == set()
     media.relays_with_playback_error.add("lan")
-    follower.set_relays_and_hold_music(build_media_relay_sets(child.config.media, {}), "song.wav")
+    follower.set_relays_and_hold_music(build_media_relay_sets(context.config.media, {}), "song.wav")
     assert (media.music_file, media.relays_with_playback_error) == ("song.wav", set())
     assert chosen(3) == set(), "a reload keeps the relays disabled"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "2"]) == "OK"
     assert chosen() == {"192.0.2.8:2223"}, "unused until it responds to a ping"
-    table = child.tables.gateways
+    table = context.tables.gateways
     assert table.down_reason(table.find_row(b"rtpengine 192.0.2.7:2223")) == b"to be probed"
     media.relay_client.set_relay_health("192.0.2.7:2223", False)
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
@@ -86,22 +86,24 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
 
 
 @pytest.mark.parametrize("of_set", [[], ["3"]])
-def test_rtpengine_enable_gets_current_version(child, of_set):
+def test_rtpengine_enable_gets_current_version(context, of_set):
     began_ms = wall_ms()
-    assert CommandRegistry(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
-    (fact,) = GatewayStateStore(child.tables.destinations, 2, HybridClock()).records_of_kind(
+    assert (
+        CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
+    )
+    (fact,) = GatewayStateStore(context.tables.destinations, 2, HybridClock()).records_of_kind(
         RECORD_KIND_ADMIN_STATE
     )
     assert fact.written_at_ms >= began_ms
 
 
-def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_path: Path):
+def test_workers_apply_peer_commands_and_ping_unresponsive_relays(context, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker, sent = World(tmp_path / "w").worker, []
     sockets: Any = SimpleNamespace(send=lambda relay, datagram: sent.append(datagram))
     sets = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
     for _ in range(2):  # like two workers with the same PID
-        follower = MediaRelayUpdater(child, worker, sockets)
+        follower = MediaRelayUpdater(context, worker, sockets)
         follower.set_relays_and_hold_music(sets, "")
         worker.features[MediaAnchor].relay_client.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
@@ -109,7 +111,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
     assert len(set(sent)) == len(sent) > 1, (
         "unique cookies, because rtpengine resends its response to a known one"
     )
-    states = GatewayStateStore(child.tables.destinations, 2, worker.version_clock)
+    states = GatewayStateStore(context.tables.destinations, 2, worker.version_clock)
     set_relay_enabled(0, sets[0][0], False, states, worker.wall_ms)
     follower.tick()
     assert not is_relay_enabled_in_any_set(sets, sets[0][0], states)
@@ -119,7 +121,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
         .next_gateway(worker.wall_ms)
         is None
     )
-    assert child.tables.gateways.read_u32(
+    assert context.tables.gateways.read_u32(
         worker.features[MediaAnchor].relay_client.relays_by_name["192.0.2.7:2223"].row,
         IS_DISABLED_FIELD,
     )

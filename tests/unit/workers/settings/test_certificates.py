@@ -69,8 +69,8 @@ def test_only_configured_cas_are_trusted(tmp_path):
     tls_contexts = TlsContexts(TlsSettings.model_validate(settings))
     assert tls_contexts.server is not None
 
-    def trusted(context: ssl.SSLContext) -> list[str]:
-        return [dict(*cert["subject"])["commonName"] for cert in context.get_ca_certs()]
+    def trusted(tls_context: ssl.SSLContext) -> list[str]:
+        return [dict(*cert["subject"])["commonName"] for cert in tls_context.get_ca_certs()]
 
     assert (trusted(tls_contexts.client), trusted(tls_contexts.server)) == (
         ["carriers.ca"],
@@ -79,17 +79,19 @@ def test_only_configured_cas_are_trusted(tmp_path):
     assert tls_contexts.server.verify_mode == ssl.CERT_OPTIONAL
 
 
-def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, lines, monkeypatch):
+def test_renewed_certificate_is_used_once_files_are_complete(context, tmp_path, lines, monkeypatch):
     path, key = certificate(tmp_path, "sip.example.com", stem="shown")
-    child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
+    context.config = context.config.model_copy(
+        update={"tls": TlsSettings(certificate=path, key=key)}
+    )
     listeners = [SimpleNamespace(transport=TLS)]
-    child.stream_tables = SimpleNamespace(
+    context.stream_tables = SimpleNamespace(
         listeners=listeners, tls_ticket_key=bytes(TLS_TICKET_KEY_BYTES)
     )
     process: Any = StreamsProcess.__new__(StreamsProcess)
-    process.process_context, process.tls_file_states = child, stat_tls_files(child.config)
-    counted = child.tables.process_table.counters(3)
-    process.loop = SimpleNamespace(handshaker=process.build_handshaker(child), counters=counted)
+    process.process_context, process.tls_file_states = context, stat_tls_files(context.config)
+    counted = context.tables.process_table.counters(3)
+    process.loop = SimpleNamespace(handshaker=process.build_handshaker(context), counters=counted)
     assert process.update_cert_days_left() == counted.get(CERTIFICATE_DAYS_LEFT) == 29
 
     def renewed(write: Callable[[], object]) -> bool:
@@ -97,10 +99,8 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
         write(), process.reload_certificates()
         return process.loop.handshaker is not before
 
-    phone, contexts = (
-        phone_context(),
-        [process.build_handshaker(child).certificates for _ in range(2)],
-    )
+    phone = phone_context()
+    contexts = [process.build_handshaker(context).certificates for _ in range(2)]
     session = handshake(contexts[0].server_contexts[0], phone).session
     assert handshake(contexts[1].server_contexts[-1], phone, session).session_reused, (
         "session tickets are valid in all contexts"
@@ -123,18 +123,18 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
     assert renewed(lambda: key.chmod(0o640)), "the file may have been unreadable until now"
     certificate(tmp_path, "sip.example.com", stem="shown", days=5)
     process.loop.connection_limiter = SimpleNamespace()
-    process.prepare_reload(child)()
+    process.prepare_reload(context)()
     assert (counted.get(CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), (
         "loaded by the reload"
     )
-    child.index = 1
+    context.index = 1
     counted.set(CERTIFICATE_DAYS_LEFT, 0)
     assert process.update_cert_days_left() == 4
     assert counted.get(CERTIFICATE_DAYS_LEFT) == 0, "only one of several processes reports it"
     later = time.time() + 10 * 86_400
     monkeypatch.setattr(time, "time", lambda: later)
     assert process.update_cert_days_left() == 0, "the certificate has expired"
-    child.index, later = 0, later - 8 * 86_400
+    context.index, later = 0, later - 8 * 86_400
     assert (renewed(lambda: None), counted.get(CERTIFICATE_DAYS_LEFT)) == (False, 2), (
         "the gauge follows the time without a renewal"
     )
@@ -142,7 +142,7 @@ def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, li
 
 @pytest.mark.parametrize("index", [0, 1])
 def test_streams_process_serves_its_own_socket_of_each_listener(
-    child, tmp_path, monkeypatch, index
+    context, tmp_path, monkeypatch, index
 ):
     done: list[object] = []  # process-wide changes, which would affect the test process
     monkeypatch.setattr("workers.system.memory.set_memory_limit", done.append)
@@ -155,13 +155,19 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     monkeypatch.setattr(gc, "freeze", lambda: done.append("frozen"))
     monkeypatch.setattr(gc, "set_threshold", done.append)
     path, key = certificate(tmp_path, "sip.example.com")
-    child.config = with_setting(child.config, "streams", "origins", ("https://phone.test",))
-    child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
+    context.config = with_setting(context.config, "streams", "origins", ("https://phone.test",))
+    context.config = context.config.model_copy(
+        update={"tls": TlsSettings(certificate=path, key=key)}
+    )
     endpoint, tables = (
         Endpoint("127.0.0.1", 0),
         [FlowTable.create(process, 7) for process in (0, 1)],
     )
-    child.index, child.supervisor_liveness_fd, child.stop_fd = index, os.eventfd(0), os.eventfd(1)
+    context.index, context.supervisor_liveness_fd, context.stop_fd = (
+        index,
+        os.eventfd(0),
+        os.eventfd(1),
+    )
     with ExitStack() as stack:
         listeners = {}
         for number, transport in enumerate((TCP, TLS), FIRST_STREAM_LISTENER_ID):
@@ -170,35 +176,35 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
             stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
             assert is_readable(sock, 5_000)
         mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
-        child.stream_tables = StreamTables((*listeners.values(),), mailboxes, FlowTables(tables))
-        assert run(child) == 0
+        context.stream_tables = StreamTables((*listeners.values(),), mailboxes, FlowTables(tables))
+        assert run(context) == 0
         loop, counted = (
-            child.prepare_reload.__self__.loop,
-            child.tables.process_table.counters(child.process_row),
+            context.prepare_reload.__self__.loop,
+            context.tables.process_table.counters(context.process_row),
         )
         for connection in [*loop.connections.values()]:
             loop.close(connection, "the test is over")
-    for fd in (child.supervisor_liveness_fd, child.stop_fd):
+    for fd in (context.supervisor_liveness_fd, context.stop_fd):
         os.close(fd)
-    assert done == [child.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
+    assert done == [context.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
     assert (loop.flows, loop.wake_fd) == (tables[index], mailboxes[index].eventfd)
     assert (loop.listeners_by_id, loop.handshaker.origins) == (listeners, ("https://phone.test",))
     assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, STREAMS_PROCESS_STOPPED)
     assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if index else 29)
 
 
-def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkeypatch):
+def test_bans_are_checked_each_second_and_certificates_each_minute(context, monkeypatch):
     def tick(events: list[int]) -> list[int]:
         loop.now += 0.5
-        return [child.stop_fd] * (loop.now > 1_130)
+        return [context.stop_fd] * (loop.now > 1_130)
 
     poller, done = SimpleNamespace(register=lambda fd, _: done.append(f"watches {fd}")), []
-    child.stop_fd, child.supervisor_liveness_fd = -2, -3
+    context.stop_fd, context.supervisor_liveness_fd = -2, -3
     loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, run_iteration=tick)
     loop.wait_for_events = lambda longest: done.append(f"rests {longest}") or []
     process: Any = StreamsProcess.__new__(StreamsProcess)
-    process.process_context, process.loop, process.flows = child, loop, FlowTable.create(0, 7)
-    process.dispatcher = WorkerDispatcher(child)
+    process.process_context, process.loop, process.flows = context, loop, FlowTable.create(0, 7)
+    process.dispatcher = WorkerDispatcher(context)
     process.enforce_bans = lambda: done.append("bans")
     process.reload_certificates = lambda: done.append(loop.now)
     monkeypatch.setattr(
@@ -229,44 +235,44 @@ def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_pa
         assert stat_tls_files(config) != before, "a new owner may make the file readable"
 
 
-def test_new_ban_closes_connections_as_another_ban_expires(child):
+def test_new_ban_closes_connections_as_another_ban_expires(context):
     process: Any = StreamsProcess.__new__(StreamsProcess)
     with harness() as server, server.connect(), server.connect():
-        process.process_context, process.loop = child, server.loop
+        process.process_context, process.loop = context, server.loop
         for host in ("127.0.0.2", "127.0.0.1"):
-            child.tables.flood_sources = FloodSourceTable.create(
+            context.tables.flood_sources = FloodSourceTable.create(
                 None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=5, seed=7
             )
             now_ms = int(1_000 * server.loop.now)
-            child.tables.flood_sources.insert_and_ban(
+            context.tables.flood_sources.insert_and_ban(
                 parse_source_key(host), now_ms + 9_000, now_ms
             )
             process.enforce_bans()
             assert bool(server.loop.connections) == (host == "127.0.0.2")
 
 
-def test_worker_started_after_streams_process_receives_messages(child):
-    inbox = Inbox.create(str(child.config.node.runtime_dir / inbox_file_name(5)), 65_536)
-    child.tables.shards.distribute_shards([5])
-    WorkerDispatcher(child).report_unsent_request(b"BYE")
+def test_worker_started_after_streams_process_receives_messages(context):
+    inbox = Inbox.create(str(context.config.node.runtime_dir / inbox_file_name(5)), 65_536)
+    context.tables.shards.distribute_shards([5])
+    WorkerDispatcher(context).report_unsent_request(b"BYE")
     assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]
 
 
-def test_draining_workers_get_their_own_calls_and_are_woken(child):
-    directory, slots, inboxes = child.config.node.runtime_dir, (5, 6), []
+def test_draining_workers_get_their_own_calls_and_are_woken(context):
+    directory, slots, inboxes = context.config.node.runtime_dir, (5, 6), []
     for index in slots:
         inboxes.append(Inbox.create(str(directory / inbox_file_name(index)), 65_536))
         DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index))).add(index)
-        child.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
-        child.inbox_eventfds[index] = os.eventfd(0)
+        context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
+        context.inbox_eventfds[index] = os.eventfd(0)
         assert inboxes[-1].request_wakeup()
-    child.tables.worker_table.increment_version()
-    delivery, phone = WorkerDispatcher(child), parse_address(b"127.0.0.1", 5060)
+    context.tables.worker_table.increment_version()
+    delivery, phone = WorkerDispatcher(context), parse_address(b"127.0.0.1", 5060)
     delivery.refresh_draining_workers()
     for index in slots:
         delivery.dispatch(index, FIRST_STREAM_LISTENER_ID, phone, 9, b"%d" % index)
     delivery.wake_workers()
     for index, inbox in zip(slots, inboxes, strict=True):
         assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER_ID, phone.sockaddr, 9, b"%d" % index)]
-        assert is_readable(child.inbox_eventfds[index])
-        os.close(child.inbox_eventfds[index])
+        assert is_readable(context.inbox_eventfds[index])
+        os.close(context.inbox_eventfds[index])

@@ -128,12 +128,12 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
 
 
 def test_clusters_with_different_contents(tmp_path):
-    second_cluster = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
+    second_toml = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
     tags = 'tags = { vip = "backup" }\n'
     third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
     third += 'tags.b = "backup"\n[dialog]\nenabled = true'
     config = load_config_text(
-        tmp_path, PAIR + 'contents = ["location"]\n' + tags + second_cluster + third
+        tmp_path, PAIR + 'contents = ["location"]\n' + tags + second_toml + third
     )
     assert clusters_sharing_profile_counts(config) == [3]
     assert all(map(config.is_content_replicated, ("location", "limits", "tables")))
@@ -154,7 +154,7 @@ def test_clusters_with_different_contents(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "hearing", "dividing"),
+    ("first", "second", "receiving_clusters", "quota_cluster"),
     [
         (["location"], ["limits"], [], 0),
         (["profiles"], ["limits"], [1], 1),
@@ -165,15 +165,15 @@ def test_clusters_with_different_contents(tmp_path):
     ],
 )
 def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
-    tmp_path, first, second, hearing, dividing
+    tmp_path, first, second, receiving_clusters, quota_cluster
 ):
     """Otherwise each call would count twice and half of a gateway's channels would stay unused."""
-    second_cluster = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
-    text = f"{PAIR}contents = {first}\n{second_cluster}"
+    second_toml = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
+    text = f"{PAIR}contents = {first}\n{second_toml}"
     config = load_config_text(tmp_path, f"{text}[dialog]\nenabled = true\n")
     assert (clusters_sharing_profile_counts(config), gateway_quota_cluster_id(config)) == (
-        hearing,
-        dividing,
+        receiving_clusters,
+        quota_cluster,
     )
     lifetimes = [
         build_cluster_protocol_settings(config, cluster, ()).timers.max_record_lifetime_s
@@ -290,7 +290,9 @@ def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
 
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])
 def test_error_in_last_cluster_reports_correct_line(tmp_path, wrong):
-    second_cluster = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
-    text = f'{PAIR}contents = ["location"]\n{second_cluster}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
+    second_toml = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
+    text = (
+        f'{PAIR}contents = ["location"]\n{second_toml}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
+    )
     with pytest.raises(ConfigError, match=rf"toml:{len(text.splitlines())}: \[cluster"):
         load_config_text(tmp_path, text)

@@ -135,7 +135,7 @@ def config(config: Config) -> Config:
     return changed
 
 
-def test_ratelimit_settings_reach_pipes_table(config, child):
+def test_ratelimit_settings_reach_pipes_table(config, context):
     timing = PipeTiming(
         timer_interval_ms=7_000,
         window_size_ms=4_000,
@@ -143,12 +143,12 @@ def test_ratelimit_settings_reach_pipes_table(config, child):
         is_limit_per_interval=True,
         idle_expiry_ms=90_000,
     )
-    assert build_rate_limit_timing(config.ratelimit) == timing == child.tables.pipes.timing
-    assert child.tables.pipes.capacity == 33
+    assert build_rate_limit_timing(config.ratelimit) == timing == context.tables.pipes.timing
+    assert context.tables.pipes.capacity == 33
 
 
-def test_flood_settings_reach_sources_table(child):
-    sources = child.tables.flood_sources
+def test_flood_settings_reach_sources_table(context):
+    sources = context.tables.flood_sources
     assert (sources.sampling_interval_ms, sources.max_datagrams_per_interval) == (5_000, 3)
     assert sources.bucket_count * 4 == 8_192, "the next power of two"
 
@@ -166,7 +166,7 @@ def test_configured_limits_apply_from_startup(config, log):
     tables.close(clean=True)
 
 
-def test_dialog_settings_reach_dialog_table(config, child):
+def test_dialog_settings_reach_dialog_table(config, context):
     expected = DialogTimerSettings(
         options_ping_interval_s=41,
         reinvite_ping_interval_s=301,
@@ -174,55 +174,58 @@ def test_dialog_settings_reach_dialog_table(config, child):
         delete_delay=7,
     )
     assert dialog_intervals(config.dialog) == expected
-    assert (child.tables.dialogs.capacity, child.tables.dialogs.opensips_hash_size) == (300, 1_024)
-    assert child.tables.dialogs.dialog_id_epoch() > 1_700_000_000, (
+    assert (context.tables.dialogs.capacity, context.tables.dialogs.opensips_hash_size) == (
+        300,
+        1_024,
+    )
+    assert context.tables.dialogs.dialog_id_epoch() > 1_700_000_000, (
         "dialog IDs are not reused after a restart"
     )
 
 
-def test_dialog_setup_timeout_follows_timer_c(config, child):
+def test_dialog_setup_timeout_follows_timer_c(config, context):
     config = with_setting(config, "dialog", "sharing_tag", "vip")
-    child.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
-    rules = dialog_rules_from_config(child)
+    context.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
+    rules = dialog_rules_from_config(context)
     assert build_dialog_rules(config.dialog, 7, 180, replicated=True).replicated
     assert (rules.setup_timeout_s, rules.tag, rules.anycast) == (1_120, b"vip", False)
     cluster = config.cluster.model_copy(update={"anycast": True})
-    child.config = config.model_copy(update={"cluster": cluster})
+    context.config = config.model_copy(update={"cluster": cluster})
     assert (
-        dialog_rules_from_config(child).anycast,
-        dialog_rules_from_config(child).replicated,
+        dialog_rules_from_config(context).anycast,
+        dialog_rules_from_config(context).replicated,
     ) == (True, False)
 
 
-def test_worker_uses_one_clock_for_all_versions(child, tmp_path_factory):
+def test_worker_uses_one_clock_for_all_versions(context, tmp_path_factory):
     """Two clocks could issue the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
-    enable_dialog_tracking(child, worker)
+    enable_dialog_tracking(context, worker)
     assert worker.features[CallTracker].tracker.store.version_clock is worker.version_clock
 
 
-def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child):
+def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, context):
     section = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
     for name, value in section.items():
-        child.config = with_setting(child.config, "dialog", name, value)
-    names = create_dialog_tracker(child, HybridClock()).store.profiles.has_value_by_profile
+        context.config = with_setting(context.config, "dialog", name, value)
+    names = create_dialog_tracker(context, HybridClock()).store.profiles.has_value_by_profile
     assert (names[b"customer"], names[b"all"]) == (True, False)
-    subscriptions = create_subscription_store(child, HybridClock())
+    subscriptions = create_subscription_store(context, HybridClock())
     assert (subscriptions.node, subscriptions.sharing_tag) == (7, b"vip")
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
-def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
+def test_pipe_uses_its_own_algorithm_or_the_default(config, context, is_listed):
     """This holds for a pipe declared at startup and for one that a policy recreates."""
     declared = ({"name": "own", "limit": 2, "algorithm": "SBT"}, {"name": "usual", "limit": 3})
     config = with_setting(config, "ratelimit", "pipes", declared)
     config = with_setting(config, "ratelimit", "default_algorithm", "RED")
-    pipes = child.tables.pipes
+    pipes = context.tables.pipes
     if is_listed:
         create_configured_rate_limit_pipes(pipes, config)
     else:
         ratelimit = build_rate_limiter(
-            config, pipes, child.tables.process_table.counters(child.process_row)
+            config, pipes, context.tables.process_table.counters(context.process_row)
         )
         assert ratelimit.admit_request("own", None, None, 1.0)
         assert ratelimit.admit_request("usual", None, None, 1.0)
@@ -276,44 +279,44 @@ def test_policy_table_uses_configured_lifetime():
     assert build_script_tables(config, files, worker)["kept"]._default_ttl_s == 77
 
 
-def test_resolver_uses_configured_servers_and_timeout(config, child):
-    child.config = with_setting(config, "resolver", "timeout_seconds", 0.5)
-    child.config = with_setting(child.config, "resolver", "nameservers", ["192.0.2.53"])
-    resolver = create_resolver(child, lambda *_: None)
+def test_resolver_uses_configured_servers_and_timeout(config, context):
+    context.config = with_setting(config, "resolver", "timeout_seconds", 0.5)
+    context.config = with_setting(context.config, "resolver", "nameservers", ["192.0.2.53"])
+    resolver = create_resolver(context, lambda *_: None)
     assert (resolver._nameservers, resolver._query_timeout_s) == (["192.0.2.53"], 0.5)
     resolver.close()
 
 
-def test_location_table_and_inboxes_have_configured_size(child):
-    assert child.tables.location.capacity == 1_000
-    assert {inbox.size for inbox in child.tables.inboxes if inbox is not None} == {262_144}
+def test_location_table_and_inboxes_have_configured_size(context):
+    assert context.tables.location.capacity == 1_000
+    assert {inbox.size for inbox in context.tables.inboxes if inbox is not None} == {262_144}
 
 
-def test_push_table_capacity_follows_calls_setting(child):
-    assert child.tables.stored_requests.capacity == 4 * 25
+def test_push_table_capacity_follows_calls_setting(context):
+    assert context.tables.stored_requests.capacity == 4 * 25
 
 
 @pytest.mark.parametrize(
     ("node", "own"), [(1, b"10.0.0.10:5060"), (2, b"10.0.0.10:5060"), (9, b"")]
 )
-def test_home_nodes_are_mapped_to_site_addresses(config, child, node, own):
+def test_home_nodes_are_mapped_to_site_addresses(config, context, node, own):
     homes = {"10.0.0.10": [1, 2], "10.1.0.10:5060": [3]}
     peers = {number: f"tcp://127.0.0.{number}" for number in {1, 2, 3} - {node}}
     cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
     node_section = {**config.node.model_dump(), "id": node}
-    child.config = Config.model_validate({"node": node_section, "cluster": cluster})
-    router: Any = build_home_node_router(child, None)  # type: ignore[arg-type]
+    context.config = Config.model_validate({"node": node_section, "cluster": cluster})
+    router: Any = build_home_node_router(context, None)  # type: ignore[arg-type]
     assert router.own_address == own
     assert router.peer_addresses[3] == b"10.1.0.10:5060"
     assert (2 in router.peer_addresses) == (node == 9)
 
 
-def test_rows_omit_default_domain_without_use_domain(config, child):
-    assert domain_omitted_from_location_rows(child) == b""
-    child.config = with_setting(config, "storage", "use_domain", False)
-    assert domain_omitted_from_location_rows(child) == b"example.com"
-    child.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
-    assert default_domain(child) == b"[2001:db8::5]"
+def test_rows_omit_default_domain_without_use_domain(config, context):
+    assert domain_omitted_from_location_rows(context) == b""
+    context.config = with_setting(config, "storage", "use_domain", False)
+    assert domain_omitted_from_location_rows(context) == b"example.com"
+    context.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
+    assert default_domain(context) == b"[2001:db8::5]"
 
 
 @pytest.mark.parametrize(
@@ -332,16 +335,16 @@ def test_database_write_intervals_follow_settings(modes, seconds):
     )
 
 
-def test_auth_tables_have_configured_size(child):
-    access = child.tables.access_tables
+def test_auth_tables_have_configured_size(context):
+    access = context.tables.access_tables
     assert access.query_cache.capacity == 5_000
     assert 3_000 <= access.nonces.capacity < 6_000
     assert access.nonces.lifetime_ms == 70_000
     assert {access.row_lists.max_list_bytes, access.extra_row_lists.max_list_bytes} == {9_024}
 
 
-def test_credential_cache_uses_configured_ttls(config, child):
-    user_cache = build_query_cache(config.auth, child.tables.access_tables)
+def test_credential_cache_uses_configured_ttls(config, context):
+    user_cache = build_query_cache(config.auth, context.tables.access_tables)
     assert (user_cache.ttl, user_cache.negative_ttl, user_cache.stale_seconds) == (70, 7, 700)
 
 
@@ -380,9 +383,11 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
     assert all(result is not None and result.was_clean and result.same_boot for result in results)
 
 
-def test_each_list_has_a_page_to_itself(child):
+def test_each_list_has_a_page_to_itself(context):
     lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
-    locations = [child.tables.access_tables.locate_shared_table_copy(list_id) for list_id in lists]
+    locations = [
+        context.tables.access_tables.locate_shared_table_copy(list_id) for list_id in lists
+    ]
     for number, (page, index) in zip(lists, locations, strict=True):
         page.publish_rows(index, [[b"%d" % number]])
     assert [page.read_rows(index)[1] for page, index in locations] == [
@@ -390,19 +395,19 @@ def test_each_list_has_a_page_to_itself(child):
     ]
 
 
-def test_nonce_settings_and_default_realm_apply_from_startup(config, child):
-    nonces = create_nonces(child, config.auth)
+def test_nonce_settings_and_default_realm_apply_from_startup(config, context):
+    nonces = create_nonces(context, config.auth)
     assert (nonces.lifetime_ms, nonces.binds_nonce_to_source) == (70_000, True)
-    child.config, child.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
-    assert authentication.auth_rules_for_child(child).default_realm == b"192.0.2.5"
+    context.config, context.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
+    assert authentication.auth_rules_for_child(context).default_realm == b"192.0.2.5"
 
 
-def test_no_two_workers_make_the_same_nonce(config, child):
+def test_no_two_workers_make_the_same_nonce(config, context):
     origins = set()
     for node in (7, 8):
-        child.config = with_setting(config, "node", "id", node)
-        for child.index in (0, 1):
-            origins.add(create_nonces(child, config.auth).issuer_id)
+        context.config = with_setting(config, "node", "id", node)
+        for context.index in (0, 1):
+            origins.add(create_nonces(context, config.auth).issuer_id)
     assert len(origins) == 4
 
 
@@ -431,11 +436,11 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
     )
 
 
-def test_write_through_wait_uses_configured_limits(child):
+def test_write_through_wait_uses_configured_limits(context):
     worker: Any = SimpleNamespace(
         version_clock=None, internal_message_handlers={}, features=Features()
     )
-    parked = setup_delayed_register_responses(child, worker)
+    parked = setup_delayed_register_responses(context, worker)
     assert (parked.max_wait_s, parked.max_queue_length) == (2.5, 17)
     assert parked.retry_after == b"Retry-After: 9\r\n"
 
@@ -508,20 +513,23 @@ def test_log_settings_reach_log_output(tmp_path):
     assert [orjson.loads(line)["event"] for line in file.read_bytes().splitlines()] == ["b"]
 
 
-def test_anycast_nodes_identify_themselves(config, child):
+def test_anycast_nodes_identify_themselves(config, context):
     def identification() -> list[bool]:
         worker: Any = SimpleNamespace(internal_message_handlers={}, dialog_tracker=None)
-        nonces, calls = create_nonces(child, child.config.auth), dialog_rules_from_config(child)
-        worker.identity = build_server_identity(child)
+        nonces, calls = (
+            create_nonces(context, context.config.auth),
+            dialog_rules_from_config(context),
+        )
+        worker.identity = build_server_identity(context)
         in_via = b";node=7;" in worker.identity.via_prefixes[0]
-        siblings = setup_anycast_router(child, worker)
+        siblings = setup_anycast_router(context, worker)
         notifies_peers = (
             siblings is not None
             and worker.send_to_anycast_peers == siblings.broadcast_message_to_peers
         )
         return [in_via, nonces.node == 7, calls.anycast, notifies_peers]
 
-    child.listeners = [address("192.0.2.5:5060")]
+    context.listeners = [address("192.0.2.5:5060")]
     assert not any(identification())
-    child.config = with_setting(config, "cluster", "anycast", True)
+    context.config = with_setting(config, "cluster", "anycast", True)
     assert all(identification())

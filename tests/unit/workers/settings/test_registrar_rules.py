@@ -21,7 +21,7 @@ from workers.settings.registrar_rules import (
 from workers.settings.sections import Config
 
 
-def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_path, monkeypatch):
+def test_registrar_serves_all_host_names_and_advertised_addresses(context, tmp_path, monkeypatch):
     hosts = tmp_path / "hosts"
     hosts.write_text(
         "192.0.2.6 Sip1.example.com sip1 # sip2\n\n192.0.2.7 SIP1 other.example.com\n"
@@ -30,23 +30,23 @@ def test_registrar_serves_all_host_names_and_advertised_addresses(child, tmp_pat
     monkeypatch.setattr(registrar_rules, "HOSTS_FILE", str(hosts))
     monkeypatch.setattr(socket, "gethostname", lambda: "Node-1")
     udp = ["192.0.2.6", "192.0.2.5:5060=203.0.113.5:5080"]
-    child.config = with_setting(child.config, "listen", "udp", udp)
-    child.config = with_setting(child.config, "node", "domains", ["example.com", "b.example"])
-    child.listeners = [address("192.0.2.5:5060"), address("192.0.2.6:5060")]
+    context.config = with_setting(context.config, "listen", "udp", udp)
+    context.config = with_setting(context.config, "node", "domains", ["example.com", "b.example"])
+    context.listeners = [address("192.0.2.5:5060"), address("192.0.2.6:5060")]
     streams = [SimpleNamespace(advertised_address=address(f"203.0.113.{n}:5061")) for n in (8, 7)]
-    child.stream_tables = SimpleNamespace(listeners=streams)
-    assert [each.port for each in advertised_addresses(child)] == [5080, 5060, 5061, 5061]
-    assert local_host_names(child) == [
+    context.stream_tables = SimpleNamespace(listeners=streams)
+    assert [each.port for each in advertised_addresses(context)] == [5080, 5060, 5061, 5061]
+    assert local_host_names(context) == [
         b"node-1",
         b"sip1.example.com",
         b"sip1",
         b"public.example.com",
     ]
     assert b"sip3" not in read_hosts_file(str(hosts))
-    assert build_registrar_rules(child).random_float is random.random, (
+    assert build_registrar_rules(context).random_float is random.random, (
         "jitter keeps phones from refreshing at the same time"
     )
-    domains = build_registrar_rules(child).domains
+    domains = build_registrar_rules(context).domains
     for host in (b"sip1", b"192.0.2.5", b"203.0.113.5", b"192.0.2.6", b"203.0.113.7"):
         assert domains.local_domain_for_host(host) == b"example.com"
     assert domains.local_domain_for_host(b"b.example") is not None

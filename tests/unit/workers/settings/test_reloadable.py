@@ -136,20 +136,20 @@ def test_every_reloadable_setting_is_covered():
     APPLIED_BY_WORKER.items(),
     ids=[f"{where}-{name}" for where, name, _ in APPLIED_BY_WORKER],
 )
-def test_worker_applies_reloaded_setting(changed, seen, child, config, tmp_path):
+def test_worker_applies_reloaded_setting(changed, seen, context, config, tmp_path):
     section, name, value = changed
     read_value, expected = seen
     (tmp_path / "world").mkdir()
     node = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
-    child.listeners = node.listeners
+    context.listeners = node.listeners
     results = []
-    for child.config in (config, with_setting(config, section, name, value)):
-        WorkerConfigRevision(child, node.script).apply(node.worker, IDLE_LOOP)
+    for context.config in (config, with_setting(config, section, name, value)):
+        WorkerConfigRevision(context, node.script).apply(node.worker, IDLE_LOOP)
         results.append(read_value(node.worker))
     assert results[1] == expected != results[0]
 
 
-def test_worker_enables_features_that_reloaded_policy_uses(child, config, tmp_path):
+def test_worker_enables_features_that_reloaded_policy_uses(context, config, tmp_path):
     text = """
 async def on_request(request): {}
 def on_reply(reply): pass
@@ -157,12 +157,12 @@ async def find_password(user, domain): return None
 """
     (tmp_path / "world").mkdir()
     node = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
-    child.listeners, results = node.listeners, []
+    context.listeners, results = node.listeners, []
     for statement in ("request.hide()", "request.park()", "request.relay()"):
         file = tmp_path / "policy.py"
         file.write_text(text.format(statement))
         script, worker = load_policy(file), node.worker
-        WorkerConfigRevision(child, script).apply(worker, IDLE_LOOP)
+        WorkerConfigRevision(context, script).apply(worker, IDLE_LOOP)
         assert (worker.on_reply, worker.features[PolicyServices].find_password) == (
             script.on_reply,
             script.find_password,

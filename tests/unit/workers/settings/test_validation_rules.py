@@ -36,7 +36,7 @@ def redis(address: str) -> str:
     return REDIS.replace("//h", f"//{address}")
 
 
-def media_relay(address: str) -> str:
+def rtpengine(address: str) -> str:
     """Return a [media] section with one media relay."""
     return f'[media]\nrtpengine = ["{address}"]'
 
@@ -133,7 +133,7 @@ RULES = [
     ('[flood]\ntrusted = ["10.0.0.1/8"]', "is not a network", '[flood]\ntrusted = ["10.0.0.0/8"]'),
     ("[flood]\ntrusted = [5]", "5 is not a network", ""),
     ('[metrics]\ncounters = ["1a"]', "is not a valid name", '[metrics]\ncounters = ["a1"]'),
-    (f"[gateways.b]\n[gateways.a]\n[gateways.a.members]\n{FULL}\n{media_relay('192.0.2.7')}",
+    (f"[gateways.b]\n[gateways.a]\n[gateways.a.members]\n{FULL}\n{rtpengine('192.0.2.7')}",
      "2: [gateways] has 4,097 gateways",
      f"[gateways.a.members]\n{FULL}\n[gateways.b.members]\ng0.uri = 'sip:192.0.2.1'"),
     (f"{MEMBER}, prefix = 'a b' }}", "valid dial prefix", f"{MEMBER}, prefix = '+49' }}"),
@@ -178,13 +178,13 @@ RULES = [
     ('[listen]\nudp = ["[::1]=10.0.0.5"]', "of a different IP family", ""),
     ('[listen]\nudp = ["10.0.0.5=203.0.113.5", "203.0.113.5"]', "same advertised address",
      '[listen]\nudp = ["10.0.0.5=203.0.113.5", "10.0.0.6=203.0.113.5:5061"]'),
-    (media_relay("engine.example.com"), "is not an IP address", "[media]"),
-    (media_relay("192.0.2.7:65536"), "has a port outside 1 to 65535", media_relay("192.0.2.7:65535")),
-    (media_relay("one == 192.0.2.7"), "has a set ID outside 0 to 2147483647", "[media]"),
-    (media_relay("2147483648 == 192.0.2.7"), "has a set ID outside 0 to 2147483647", "[media]"),
-    (media_relay("192.0.2.7=0"), "has a weight outside 1 to 1000", "[media]"),
-    (media_relay("192.0.2.7=1001"), "has a weight outside 1 to 1000", "[media]"),
-    (media_relay("192.0.2.7=much"), "has a weight outside 1 to 1000", "[media]"),
+    (rtpengine("engine.example.com"), "is not an IP address", "[media]"),
+    (rtpengine("192.0.2.7:65536"), "has a port outside 1 to 65535", rtpengine("192.0.2.7:65535")),
+    (rtpengine("one == 192.0.2.7"), "has a set ID outside 0 to 2147483647", "[media]"),
+    (rtpengine("2147483648 == 192.0.2.7"), "has a set ID outside 0 to 2147483647", "[media]"),
+    (rtpengine("192.0.2.7=0"), "has a weight outside 1 to 1000", "[media]"),
+    (rtpengine("192.0.2.7=1001"), "has a weight outside 1 to 1000", "[media]"),
+    (rtpengine("192.0.2.7=much"), "has a weight outside 1 to 1000", "[media]"),
     ('[listen]\ntcp = ["127.0.0.1"]\nws = ["127.0.0.1:5060"]', "wss list an address twice",
      '[listen]\ntcp = ["127.0.0.1"]\nws = ["127.0.0.1:5061"]'),
     ('[listen]\ntls = ["127.0.0.1"]\nwss = ["127.0.0.1:5061"]', "wss list an address twice", ""),

@@ -40,18 +40,18 @@ def config(config: Config) -> Config:
 
 @pytest.fixture
 def mirror(
-    child: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    context: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[DialogSqlMirror]:
     """Yield the mirror of a node that replicates only dialogs, with time frozen."""
-    now, tables = time.time(), child.tables
+    now, tables = time.time(), context.tables
     monkeypatch.setattr(time, "time", lambda: now)
     monkeypatch.setattr(Config, "is_content_replicated", lambda _, content: content == "dialogs")
     tables.process_table.claim_row(0, os.getpid(), "supervisor", int(now) + STARTED)
     (tmp_path / "rows.db").write_bytes(empty_database())
-    database = Database(f"sqlite:///{tmp_path}/rows.db", child.log)
+    database = Database(f"sqlite:///{tmp_path}/rows.db", context.log)
     assert tables.dialogs is not None
     assert tables.profiles is not None
-    yield DialogSqlMirror(child, database, tables.dialogs, tables.profiles)
+    yield DialogSqlMirror(context, database, tables.dialogs, tables.profiles)
     database.close()
 
 

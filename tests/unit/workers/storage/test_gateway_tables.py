@@ -62,10 +62,10 @@ def config(config: Config) -> Config:
 
 
 @pytest.fixture
-def database(child: Any, tmp_path: Path) -> Database:
+def database(context: Any, tmp_path: Path) -> Database:
     url = f"sqlite:///{tmp_path}/rows.db"
     (tmp_path / "rows.db").write_bytes(empty_database())
-    instance = Database(url, child.log)
+    instance = Database(url, context.log)
     insert(instance, *ROWS)
     return instance
 
@@ -75,11 +75,11 @@ def insert(database: Database, *rows: str) -> None:
         database.run_in_transaction(lambda connection, row=row: connection.execute(text(row)))
 
 
-def with_gateway_sets(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
-    """Return a copy of `child` as it would be after a reload with these gateway sets."""
-    context = copy(child)
-    context.config = child.config.model_copy(update={"gateways": gateways})
-    return context
+def with_gateway_sets(context: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
+    """Return a copy of `context` as it would be after a reload with these gateway sets."""
+    reloaded = copy(context)
+    reloaded.config = context.config.model_copy(update={"gateways": gateways})
+    return reloaded
 
 
 def wait_for(tables: GatewayTableLoader) -> None:
@@ -98,86 +98,86 @@ def load_synchronously(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: SimpleNamespace(put=read))
 
 
-def snapshot_files(child: Any) -> set[str]:
-    return {path.name for path in child.config.node.runtime_dir.glob("*.book")}
+def snapshot_files(context: Any) -> set[str]:
+    return {path.name for path in context.config.node.runtime_dir.glob("*.book")}
 
 
-def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
-    tables = GatewayTableLoader(child, [database])
+def test_old_snapshots_are_deleted_and_latest_survives_restart(context, database):
+    tables = GatewayTableLoader(context, [database])
     # the last generation has one digit more than the previous one
-    child.tables.gateways.publish_snapshot_generation(8 - MAX_SNAPSHOT_FILES)
+    context.tables.gateways.publish_snapshot_generation(8 - MAX_SNAPSHOT_FILES)
     for _ in range(MAX_SNAPSHOT_FILES + 2):
-        tables._load(configured_gateway_tables(child.config))
-    last = child.tables.gateways.snapshot_generation
-    assert snapshot_files(child) == {
+        tables._load(configured_gateway_tables(context.config))
+    last = context.tables.gateways.snapshot_generation
+    assert snapshot_files(context) == {
         f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)
     }
     assert len(tables._open_route_snapshots) == MAX_SNAPSHOT_FILES
     tables._open_route_snapshots.clear()  # the process has exited
-    child.tables.gateways.publish_snapshot_generation(0)  # as after a reboot
-    successor = GatewayTableLoader(child, [])
-    assert child.tables.gateways.snapshot_generation == last
+    context.tables.gateways.publish_snapshot_generation(0)  # as after a reboot
+    successor = GatewayTableLoader(context, [])
+    assert context.tables.gateways.snapshot_generation == last
     assert len(successor._open_route_snapshots) == 1, (
         "kept for processes that have not opened it yet"
     )
     started_at = time.monotonic()
     successor.start_load_if_due(0.0), wait_for(successor)
-    assert child.tables.gateways.snapshot_generation == last, "there is no database"
+    assert context.tables.gateways.snapshot_generation == last, "there is no database"
     before = successor._thread
     successor.start_load_if_due(started_at + LOAD_RETRY_DELAY_S - 0.1)
     assert successor._thread is before, "the retry waits for its delay"
     assert before.daemon, "a hung database does not delay the process's exit"
     successor._databases = [database]
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
-    assert child.tables.gateways.snapshot_generation == last + 1
+    assert context.tables.gateways.snapshot_generation == last + 1
     successor.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
     successor.start_load_if_due(time.monotonic() + LOAD_RETRY_DELAY_S), wait_for(successor)
-    assert child.tables.gateways.snapshot_generation == last + 2, "loaded only once"
+    assert context.tables.gateways.snapshot_generation == last + 2, "loaded only once"
 
 
-def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
-    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
-    (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
-    (child.config.node.runtime_dir / "gateways-copy.book").touch()
-    child.tables.gateways.publish_snapshot_generation(0)
-    successor = GatewayTableLoader(child, [database])
-    assert child.tables.gateways.snapshot_generation == 1
-    successor._load(configured_gateway_tables(child.config))
-    assert child.tables.gateways.snapshot_generation == 2
+def test_unfinished_snapshot_falls_back_to_previous_one(context, database):
+    GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
+    (context.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
+    (context.config.node.runtime_dir / "gateways-copy.book").touch()
+    context.tables.gateways.publish_snapshot_generation(0)
+    successor = GatewayTableLoader(context, [database])
+    assert context.tables.gateways.snapshot_generation == 1
+    successor._load(configured_gateway_tables(context.config))
+    assert context.tables.gateways.snapshot_generation == 2
 
 
-def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_path, lines):
+def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_path, lines):
     """There is no failover if the tables are missing: that is logged for the operator to fix."""
     other, without_tables = (
-        Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b")
+        Database(f"sqlite:///{tmp_path}/{name}", context.log) for name in ("no/a", "b")
     )
-    tables, read = GatewayTableLoader(child, [other, database, without_tables]), []
+    tables, read = GatewayTableLoader(context, [other, database, without_tables]), []
     for is_allowed in (True, False):
         database.breaker.is_enabled = is_allowed
-        tables._load(configured_gateway_tables(child.config))
-        read.append((child.tables.gateways.snapshot_generation, tables._is_load_requested))
+        tables._load(configured_gateway_tables(context.config))
+        read.append((context.tables.gateways.snapshot_generation, tables._is_load_requested))
     assert read == [(1, False), (1, False)]
-    tables._databases = [database, Database(database.url, child.log)]
-    tables._load(configured_gateway_tables(child.config))
-    assert child.tables.gateways.snapshot_generation == 2, (
+    tables._databases = [database, Database(database.url, context.log)]
+    tables._load(configured_gateway_tables(context.config))
+    assert context.tables.gateways.snapshot_generation == 2, (
         "a disabled database does not hide the next one"
     )
     assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
 
 
-def test_readers_see_latest_snapshot(child, database):
+def test_readers_see_latest_snapshot(context, database):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
-    child.config = with_gateway_sets(child, {"own": own, **child.config.gateways}).config
+    context.config = with_gateway_sets(context, {"own": own, **context.config.gateways}).config
     insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
     source, results = (
-        GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways),
+        GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways),
         [],
     )
     for gateway in "bc":
-        GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
-        assert source.reload_if_changed(child.config.gateways)
-        router = build_gateways(source, child.tables.gateways).router
+        GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
+        assert source.reload_if_changed(context.config.gateways)
+        router = build_gateways(source, context.tables.gateways).router
         results.append(
             [member.name for member in router.select_gateways("4940", 0, random.random).members]
         )
@@ -185,27 +185,27 @@ def test_readers_see_latest_snapshot(child, database):
     assert (results, router.find_caller_group("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
 
-def test_reload_waits_limited_time_for_added_tables(child, database):
-    tables = GatewayTableLoader(child, [database])
+def test_reload_waits_limited_time_for_added_tables(context, database):
+    tables = GatewayTableLoader(context, [database])
     tables.start_load_if_due(0.0), wait_for(tables)
-    read = child.tables.gateways.snapshot_generation
+    read = context.tables.gateways.snapshot_generation
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
-        expected = with_gateway_sets(child, {**child.config.gateways, **same})
+        expected = with_gateway_sets(context, {**context.config.gateways, **same})
         assert tables.prepare_reload(expected) is not None, "no table is added"
     another = {"routes": GatewaySetSettings(table="dispatcher")}
-    assert tables.prepare_reload(with_gateway_sets(child, another)) is None
-    more = {**child.config.gateways, "sets": GatewaySetSettings(table="dispatcher")}
-    expected = with_gateway_sets(child, more)
+    assert tables.prepare_reload(with_gateway_sets(context, another)) is None
+    more = {**context.config.gateways, "sets": GatewaySetSettings(table="dispatcher")}
+    expected = with_gateway_sets(context, more)
     assert tables.prepare_reload(expected) is None
     tables.start_load_if_due(0.0), wait_for(tables)
-    assert child.tables.gateways.snapshot_generation == read + 1
+    assert context.tables.gateways.snapshot_generation == read + 1
     commit = tables.prepare_reload(expected)
     assert commit is not None
-    child.config = expected.config
+    context.config = expected.config
     commit(), tables.start_load_if_due(0.0), wait_for(tables)
-    assert child.tables.gateways.snapshot_generation == read + 1, "the tables are not read twice"
-    other = with_gateway_sets(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
+    assert context.tables.gateways.snapshot_generation == read + 1, "the tables are not read twice"
+    other = with_gateway_sets(context, {**more, "c": GatewaySetSettings(table="load_balancer")})
     started_at = time.monotonic()
     assert tables.prepare_reload(other) is None
     assert tables._config_reload_deadline >= started_at + CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S
@@ -213,14 +213,14 @@ def test_reload_waits_limited_time_for_added_tables(child, database):
     assert tables.prepare_reload(other) is not None
 
 
-def test_reload_waits_for_added_media_relay_table(child, database):
-    expected = with_gateway_sets(child, {**child.config.gateways})
-    media = child.config.media.model_copy(update={"table": "rtpengine"})
+def test_reload_waits_for_added_media_relay_table(context, database):
+    expected = with_gateway_sets(context, {**context.config.gateways})
+    media = context.config.media.model_copy(update={"table": "rtpengine"})
     expected.config = expected.config.model_copy(update={"media": media})
-    tables = GatewayTableLoader(child, [database])
+    tables = GatewayTableLoader(context, [database])
     assert tables.prepare_reload(expected) is None
     tables.start_load_if_due(0.0), wait_for(tables)
-    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+    source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
     source.reload_if_changed({})
     assert source.table_data["engines"] == []
 
@@ -235,11 +235,11 @@ def test_reload_waits_for_added_media_relay_table(child, database):
         ("am", "b", "am abm | b"),
     ],
 )
-def test_tables_read_before_and_after_reload(child, before, after, read):
+def test_tables_read_before_and_after_reload(context, before, after, read):
     def with_tables(names: str) -> Any:
         sets = {name: GatewaySetSettings(table="dispatcher") for name in names.strip("m")}
-        reloaded = with_gateway_sets(child, sets)
-        media = child.config.media.model_copy(update={"table": "rtpengine" * ("m" in names)})
+        reloaded = with_gateway_sets(context, sets)
+        media = context.config.media.model_copy(update={"table": "rtpengine" * ("m" in names)})
         reloaded.config = reloaded.config.model_copy(update={"media": media})
         return reloaded
 
@@ -248,23 +248,23 @@ def test_tables_read_before_and_after_reload(child, before, after, read):
         if tables._thread:
             wait_for(tables)
 
-    child.config, new_sets, seen = with_tables(before).config, with_tables(after), []
-    tables = GatewayTableLoader(child, [])
+    context.config, new_sets, seen = with_tables(before).config, with_tables(after), []
+    tables = GatewayTableLoader(context, [])
     tables._load = lambda each: seen.append(
         "".join(each.gateway_sets) + "m" * each.uses_relay_table
     )
     finish_load()
     while (commit := tables.prepare_reload(new_sets)) is None:
         finish_load()
-    child.config = new_sets.config
+    context.config = new_sets.config
     commit(), seen.append("|"), finish_load()
     assert " ".join(seen) == read
 
 
-def test_load_in_progress_is_visible_and_loads_are_serialized(child):
-    table, seen, may_end = child.tables.gateways, [], threading.Event()
+def test_load_in_progress_is_visible_and_loads_are_serialized(context):
+    table, seen, may_end = context.tables.gateways, [], threading.Event()
     table.set_loading_from_db(True)  # left set by a crashed process
-    tables = GatewayTableLoader(child, [])
+    tables = GatewayTableLoader(context, [])
     assert not table.is_loading_from_db
     tables._load = lambda _: (seen.append(table.is_loading_from_db), may_end.wait())
     tables.start_load_if_due(0.0)
@@ -272,12 +272,12 @@ def test_load_in_progress_is_visible_and_loads_are_serialized(child):
     tables.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0)
     may_end.set()
     assert tables._thread is first
-    tables.prepare_reload(with_gateway_sets(child, {}))  # must not discard the pending request
+    tables.prepare_reload(with_gateway_sets(context, {}))  # must not discard the pending request
     wait_for(tables), tables.start_load_if_due(0.0), wait_for(tables)
     assert (seen, table.is_loading_from_db) == ([True, True], False)
 
 
-def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch, lines):
+def test_load_uses_password_and_logs_lack_of_space(context, database, monkeypatch, lines):
     own, urls = copy(database), []
     own.url = make_url("mysql://us:secret@127.0.0.1/rows")
 
@@ -290,7 +290,7 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
     monkeypatch.setattr(
         gateway_tables, "RouteTable", SimpleNamespace(create_table_file=out_of_space)
     )
-    GatewayTableLoader(child, [own])._load(configured_gateway_tables(child.config))
+    GatewayTableLoader(context, [own])._load(configured_gateway_tables(context.config))
     assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
     assert 'cannot load gateways reason="no room"' in lines[-1]
 
@@ -301,7 +301,7 @@ def test_ambiguous_socket_is_rejected():
         resolve_socket_to_listener("udp:192.0.2.1", listeners)
 
 
-def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines):
+def test_faulty_rows_are_reported(context, database, tmp_path, monkeypatch, lines):
     insert(
         database,
         "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('dear', 'a,gone')",
@@ -312,7 +312,7 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
         "UPDATE dr_gateways SET socket = 'udp:192.0.2.99' WHERE gwid = 'a'",
     )
     url = f"sqlite:///{tmp_path}/rows.db"
-    *addresses, plan, second, socket, carrier = describe_invalid_rows(url, child.config)
+    *addresses, plan, second, socket, carrier = describe_invalid_rows(url, context.config)
     ignored = [line.partition(" is ignored: ")[0] for line in (*addresses, second)]
     assert ignored == ["address 2", "address 3", "address 4", "dialplan 2"]
     assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is not in [listen] udp"
@@ -321,7 +321,7 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
     monkeypatch.setattr(gateway_rows, "MAX_GATEWAYS", 5)  # x, y, two carriers, a
     reported = describe_invalid_rows(
-        url, with_gateway_sets(child, {**child.config.gateways, "own": own}).config
+        url, with_gateway_sets(context, {**context.config.gateways, "own": own}).config
     )
     assert (
         reported[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
@@ -329,7 +329,7 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
     insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
-    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
+    GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
     assert sum("gateway row ignored table=dr_rules row=" in line for line in lines) == 20
     assert sum("gateway row used in part table=" in line for line in lines) == 20
     assert "gateway row used in part table=dr_gateways row=1 " in lines[-21]
@@ -341,36 +341,36 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
     assert ("ERROR" in lines[-22].upper(), "WARNING" in lines[-2].upper()) == (True, True)
 
 
-def test_all_sets_are_counted_and_rules_see_only_their_own_table(child, database, lines):
+def test_all_sets_are_counted_and_rules_see_only_their_own_table(context, database, lines):
     insert(
         database,
         "INSERT INTO dispatcher (setid, destination) VALUES (2, 'sip:192.0.2.4')",
         "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('1', '1', 'ds1')",
     )
-    sets = {"sets": GatewaySetSettings(table="dispatcher"), **child.config.gateways}
-    GatewayTableLoader(child, [database])._load(
-        configured_gateway_tables(with_gateway_sets(child, sets).config)
+    sets = {"sets": GatewaySetSettings(table="dispatcher"), **context.config.gateways}
+    GatewayTableLoader(context, [database])._load(
+        configured_gateway_tables(with_gateway_sets(context, sets).config)
     )
     assert "gateways loaded gateways=4 prefixes=4 ignored=1" in lines[-1]
 
 
-def test_media_relay_table_is_read_without_gateways(child, database):
+def test_media_relay_table_is_read_without_gateways(context, database):
     insert(database, "INSERT INTO rtpengine (socket, set_id) VALUES ('192.0.2.8:2223=2', 0)")
-    media = child.config.media.model_copy(update={"table": "rtpengine"})
-    child.config = child.config.model_copy(update={"gateways": {}, "media": media})
-    tables = GatewayTableLoader(child, [database])
+    media = context.config.media.model_copy(update={"table": "rtpengine"})
+    context.config = context.config.model_copy(update={"gateways": {}, "media": media})
+    tables = GatewayTableLoader(context, [database])
     tables.start_load_if_due(0.0), wait_for(tables)
-    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+    source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
     assert source.reload_if_changed({})
     assert source.table_data["engines"] == ["192.0.2.8:2223=2"]
     insert(database, "UPDATE rtpengine SET socket = ''")
-    reported = describe_invalid_rows(str(database.url), child.config)
+    reported = describe_invalid_rows(str(database.url), context.config)
     assert reported == ["rtpengine 1 is ignored: socket lists no media relay"]
 
 
-def test_dr_number_routing_shows_matching_rule(child, database):
-    commands, started_at = CommandRegistry(child), int(time.time())
-    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
+def test_dr_number_routing_shows_matching_rule(context, database):
+    commands, started_at = CommandRegistry(context), int(time.time())
+    GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
 
     def gets(*params: object) -> object:
         result = commands.call("dr_number_routing", [*params])
@@ -385,18 +385,20 @@ def test_dr_number_routing_shows_matching_rule(child, database):
     assert commands.call("dr_carrier_status", ["cheap"]) == {"Enabled": "yes"}
     with pytest.raises(CommandError, match="Carrier ID not found"):
         commands.call("dr_carrier_status", ["dear"])
-    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
-    source.reload_if_changed(child.config.gateways)
-    router = build_gateways(source, child.tables.gateways).router
+    source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
+    source.reload_if_changed(context.config.gateways)
+    router = build_gateways(source, context.tables.gateways).router
     assert router is not None
     assert started_at <= source.table_data["read_at"] <= time.time()
     assert len(router.select_gateways("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
     assert not router.select_gateways("4930", 2, random.random), "workers see the change at once"
-    child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0)
-    states = GatewayStateStore(child.tables.destinations, 7, HybridClock())
+    context.tables.gateways.write_u32(
+        context.tables.gateways.find_row(b"#cheap"), IS_DISABLED_FIELD, 0
+    )
+    states = GatewayStateStore(context.tables.destinations, 7, HybridClock())
     # as a peer does when the change is replicated
-    sync_gateway_disabled_flags(source, child.tables.gateways, states)
+    sync_gateway_disabled_flags(source, context.tables.gateways, states)
     assert not router.select_gateways("4930", 2, random.random)
     assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
     assert commands.call("dr_gw_status", ["a"])["State"] == "Active", (
@@ -405,7 +407,7 @@ def test_dr_number_routing_shows_matching_rule(child, database):
     assert commands.call("lb_list", {}) == {"Destinations": []}, "these gateways have no call limit"
 
 
-def test_rule_applies_only_within_its_time_recurrence(child, database):
+def test_rule_applies_only_within_its_time_recurrence(context, database):
     insert(
         database,
         "INSERT INTO dr_rules (groupid, prefix, priority, gwlist, timerec)"
@@ -413,18 +415,20 @@ def test_rule_applies_only_within_its_time_recurrence(child, database):
         " ('6', '49', 1, 'a', '20180101T000000|20180102T000000'),"
         " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
     )
-    GatewayTableLoader(child, [database])._load(configured_gateway_tables(child.config))
-    timekeeper, results = GatewayHealthMonitor(child), []
-    assert CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match", (
+    GatewayTableLoader(context, [database])._load(configured_gateway_tables(context.config))
+    timekeeper, results = GatewayHealthMonitor(context), []
+    assert CommandRegistry(context).call("dr_number_routing", ["4940", 4]) != "No match", (
         "the rule matches until the timekeeper has checked the time"
     )
     for day in (1, 2):
         timekeeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
-        results.append(CommandRegistry(child).call("dr_number_routing", ["4940", 4]) != "No match")
+        results.append(
+            CommandRegistry(context).call("dr_number_routing", ["4940", 4]) != "No match"
+        )
     assert results == [True, False]
 
 
-def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
+def test_set_from_table_is_addressed_by_number(context, database, monkeypatch):
     insert(
         database,
         "INSERT INTO dispatcher (setid, destination, priority) VALUES (1, 'sip:192.0.2.4', 5)",
@@ -433,8 +437,8 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     )
     sets = {"sets": {"table": "dispatcher"}, "media": {"table": "load_balancer"}}
     expected = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
-    child.config = with_gateway_sets(child, expected).config
-    tables, commands = GatewayTableLoader(child, [database]), CommandRegistry(child)
+    context.config = with_gateway_sets(context, expected).config
+    tables, commands = GatewayTableLoader(context, [database]), CommandRegistry(context)
 
     load_synchronously(tables, monkeypatch)
     assert commands.call("ds_reload", {}) == "OK"
@@ -454,9 +458,9 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
         (balanced,) = commands.call("lb_list", {})["Destinations"]
         return {resource["name"]: resource["max"] for resource in balanced["Resources"]}
 
-    source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
-    source.reload_if_changed(child.config.gateways)
-    build_gateways(source, child.tables.gateways)  # a worker has loaded them too
+    source = GatewayDefinitionSource(context.config.node.runtime_dir, context.tables.gateways)
+    source.reload_if_changed(context.config.gateways)
+    build_gateways(source, context.tables.gateways)  # a worker has loaded them too
     assert [destination["id"] for destination in commands.call("lb_list", {})["Destinations"]] == [
         1
     ]
@@ -467,10 +471,10 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     assert capacities() == {"pstn": 3, "conf": 2}
 
 
-def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatch):
+def test_reload_resets_gateway_state_only_on_request(context, database, monkeypatch):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
-    child.config = with_gateway_sets(child, {**child.config.gateways, "own": own}).config
-    tables, commands = GatewayTableLoader(child, [database]), CommandRegistry(child)
+    context.config = with_gateway_sets(context, {**context.config.gateways, "own": own}).config
+    tables, commands = GatewayTableLoader(context, [database]), CommandRegistry(context)
 
     load_synchronously(tables, monkeypatch)
 
@@ -485,7 +489,7 @@ def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatc
     for name in ("a", "own"):
         commands.call("dr_gw_status", [name, "0"])
     commands.call("dr_carrier_status", ["cheap", "0"])
-    table = child.tables.gateways
+    table = context.tables.gateways
     health.set_gateway_health(table, table.find_row(b"b"), True, b"no answer", 1_000)
     assert commands.call("dr_reload", {}) == "OK"
     assert states() == ["Disabled MI", "Inactive", "Disabled MI", "no"]

@@ -47,7 +47,7 @@ MakeMirror = Callable[[], LocationSqlMirror]
 
 @pytest.fixture
 def make_mirror(
-    child: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    context: ChildProcessContext, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[MakeMirror]:
     monkeypatch.setattr(Config, "is_content_replicated", lambda _, content: content == "location")
     url = f"sqlite:///{tmp_path}/rows.db"
@@ -55,8 +55,8 @@ def make_mirror(
     databases: list[Database] = []
 
     def make() -> LocationSqlMirror:
-        databases.append(Database(url, child.log))
-        return LocationSqlMirror(child, databases[-1])
+        databases.append(Database(url, context.log))
+        return LocationSqlMirror(context, databases[-1])
 
     yield make
     for database in databases:
@@ -71,9 +71,9 @@ def mirror(make_mirror: MakeMirror) -> LocationSqlMirror:
 
 
 @pytest.fixture
-def editor(child: ChildProcessContext) -> LocationEditor:
+def editor(context: ChildProcessContext) -> LocationEditor:
     rules = RegistrarRules([b"example.com"], node=7, replicated=True)
-    return LocationEditor(child.tables.location, rules, HybridClock())
+    return LocationEditor(context.tables.location, rules, HybridClock())
 
 
 def write(mirror: LocationSqlMirror) -> list[str]:
@@ -101,8 +101,8 @@ def changed_at(second: int, binding: Binding) -> Binding:
     return binding
 
 
-def stored(child: ChildProcessContext) -> list[Binding]:
-    payload = child.tables.location.read_with_commit_stamp(AOR)[0]
+def stored(context: ChildProcessContext) -> list[Binding]:
+    payload = context.tables.location.read_with_commit_stamp(AOR)[0]
     return [] if payload is None else decode(payload)
 
 
@@ -120,24 +120,24 @@ def test_tombstone_deletes_row_and_is_not_stored_as_one(mirror, editor):
 
 
 @pytest.mark.parametrize(("flow", "by_call_id"), [(0, False), (1, False), (0, True)])
-def test_stale_row_does_not_restore_removed_binding(make_mirror, child, editor, flow, by_call_id):
+def test_stale_row_does_not_restore_removed_binding(make_mirror, context, editor, flow, by_call_id):
     """The server stops before the row is deleted, and restarts with its previous table."""
-    child.config = with_setting(child.config, "registrar", "match_call_id", by_call_id)
+    context.config = with_setting(context.config, "registrar", "match_call_id", by_call_id)
     mirror = make_mirror()
     mirror.reconcile_with_database()
-    commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1", flow)])
+    commit_bindings(context.tables.location, AOR, 0, [phone(b"sip:a@h1", flow)])
     assert write(mirror) == ["sip:a@h1"]
     if by_call_id:
         assert editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1_000)
     else:
         assert editor.remove_aor(AOR, NOW * 1_000)
     make_mirror().reconcile_with_database()
-    assert [binding.flags for binding in stored(child)] == [TOMBSTONE_FLAG]
+    assert [binding.flags for binding in stored(context)] == [TOMBSTONE_FLAG]
 
 
-def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror, child):
+def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror, context):
     """The row was written without a version, or with a clock that was ahead."""
-    table = child.tables.location
+    table = context.tables.location
     commit_bindings(table, AOR, 0, [phone(b"sip:a@h1"), phone(b"sip:b@h1")])
     write(mirror)
     for kv_store in ("NULL", f'\'{{"_v":"{(NOW + 3_000) * 1_000 << 16:016x}"}}\''):
@@ -147,8 +147,8 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
             lambda connection, query=query: connection.execute(query)
         )
         make_mirror().reconcile_with_database()
-        assert [loaded.origin for loaded in stored(child)] == [7, 7]
-        for loaded in stored(child):
+        assert [loaded.origin for loaded in stored(context)] == [7, 7]
+        for loaded in stored(context):
             assert 0 < loaded.version <= int(time.time() + 1) * 1_000 << 16
             assert encode([loaded])
 
@@ -156,11 +156,11 @@ def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror,
 # -- Commits with unknown outcome, and late commits -----------------------------------------------
 
 
-def test_unacknowledged_commit_is_treated_as_possibly_applied(mirror, child, monkeypatch):
+def test_unacknowledged_commit_is_treated_as_possibly_applied(mirror, context, monkeypatch):
     """A phone unregisters during the outage, which leaves no tombstone on a standalone node."""
     transaction = mirror.database.run_in_transaction
     editor = LocationEditor(
-        child.tables.location, RegistrarRules([b"example.com"], node=7), HybridClock()
+        context.tables.location, RegistrarRules([b"example.com"], node=7), HybridClock()
     )
 
     def lose(*work, **more):
@@ -178,7 +178,7 @@ def test_unacknowledged_commit_is_treated_as_possibly_applied(mirror, child, mon
             write(mirror)
     assert contacts(mirror) == ["sip:a@h1", "sip:b@h1"]
     assert editor.remove_aor(AOR, NOW * 1_000)
-    assert stored(child) == []
+    assert stored(context) == []
     assert write(mirror) == ["sip:b@h1"]
 
 
@@ -199,7 +199,7 @@ def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
 
 
 @pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
-def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor, ahead_s, left):
+def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, context, editor, ahead_s, left):
     editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
     tombstone.version = record_version_for_time(int(time.time()) + ahead_s)
@@ -208,14 +208,16 @@ def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor
     )
     mirror.poll_remote_changes()
     remaining = [
-        binding.contact.decode() for binding in stored(child) if not binding.flags & TOMBSTONE_FLAG
+        binding.contact.decode()
+        for binding in stored(context)
+        if not binding.flags & TOMBSTONE_FLAG
     ]
     assert remaining == left
 
 
-def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
+def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, context):
     """Its row is missing, just like rows that the database may have lost."""
-    commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1")])
+    commit_bindings(context.tables.location, AOR, 0, [phone(b"sip:a@h1")])
     write(mirror)
     mirror.start_rescan()
     tombstone = make_binding_tombstone(phone(b"sip:a@h1"), NOW, 8)
@@ -227,22 +229,22 @@ def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
     while mirror.continue_rescan():
         pass
     mirror.flush()
-    assert (contacts(mirror), [binding.flags for binding in stored(child)]) == (
+    assert (contacts(mirror), [binding.flags for binding in stored(context)]) == (
         [],
         [TOMBSTONE_FLAG],
     )
 
 
-def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
+def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, context):
     live, tombstone = phone(b"sip:a@h1"), make_binding_tombstone(phone(b"sip:a@h2"), NOW, 7)
     live.version = tombstone.version = record_version_for_time(NOW - 9)
     mirror.record_version_at_last_shutdown = record_version_for_time(NOW)
     assert mirror.compute_row_changes(AOR, encode([live])) is None, "it expires at the same moment"
     commit_bindings(
-        child.tables.location, AOR, 0, [live, tombstone, changed_at(0, phone(b"sip:since@h"))]
+        context.tables.location, AOR, 0, [live, tombstone, changed_at(0, phone(b"sip:since@h"))]
     )
     assert write(mirror) == ["sip:since@h"]
-    assert [binding.flags for binding in stored(child)] == [TOMBSTONE_FLAG, 0]
+    assert [binding.flags for binding in stored(context)] == [TOMBSTONE_FLAG, 0]
 
 
 def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirror):
@@ -294,14 +296,14 @@ def test_removals_are_recorded_on_retry_after_deadlock(mirror, editor):
     assert (len(attempts), mirror.tombstone_table.is_usable) == (2, True)
 
 
-def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
+def test_removal_record_is_kept_for_longest_registration(make_mirror, context):
     mirror = make_mirror()
     # as after a reload
-    child.config = with_setting(child.config, "registrar", "max_expires", 20_000)
-    child.config = child.config.model_copy(
+    context.config = with_setting(context.config, "registrar", "max_expires", 20_000)
+    context.config = context.config.model_copy(
         update={"push": SimpleNamespace(supported_providers=True, max_expires=30_000)}
     )
-    retention_s, started_at = child.config.max_registration_seconds, int(time.time())
+    retention_s, started_at = context.config.max_registration_seconds, int(time.time())
     mirror.clock.fetch_server_time = lambda _: started_at
     mirror.tombstone_table.find_or_create()
     insert = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
@@ -318,11 +320,11 @@ def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
 
 
 @pytest.mark.parametrize("by_call_id", [False, True])
-def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, child, by_call_id):
-    child.config = with_setting(child.config, "registrar", "match_call_id", by_call_id)
+def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, context, by_call_id):
+    context.config = with_setting(context.config, "registrar", "match_call_id", by_call_id)
     first, second = phone(b"sip:a@h1"), phone(b"sip:a@h1")
     second.call_id = b"another"
-    table, mirror = child.tables.location, make_mirror()
+    table, mirror = context.tables.location, make_mirror()
     mirror.reconcile_with_database()
     commit_bindings(table, AOR, 0, [first, second] if by_call_id else [first])
     assert len(write(mirror)) == 1 + by_call_id
@@ -331,14 +333,14 @@ def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, ch
     else:
         table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
     make_mirror().reconcile_with_database()
-    assert len(stored(child)) == 1 + by_call_id
+    assert len(stored(context)) == 1 + by_call_id
 
 
-def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
+def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, context):
     """The database rejects non-ASCII characters."""
     trigger = "WHEN NEW.user_agent LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON location {trigger}")
-    table, non_ascii = child.tables.location, phone(b"sip:a@h1")
+    table, non_ascii = context.tables.location, phone(b"sip:a@h1")
     non_ascii.user_agent = "Büro".encode()
     commit_bindings(table, AOR, 0, [non_ascii])
     assert write(mirror) == write(mirror) == ["sip:a@h1"]
@@ -421,7 +423,7 @@ def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
     [("loaded", "abc"), ("removal heard", "bc"), ("removed while we were stopped", "bc")],
 )
 def test_concurrent_register_and_database_change_are_both_kept(
-    mirror, child, editor, monkeypatch, event_, expected
+    mirror, context, editor, monkeypatch, event_, expected
 ):
     """A worker changes the record between the mirror's read and its commit."""
     table, name = (
@@ -456,7 +458,9 @@ def test_concurrent_register_and_database_change_are_both_kept(
     mirror.reconcile_with_database()
     written = write(mirror)
     remaining = sorted(
-        binding.contact.decode() for binding in stored(child) if not binding.flags & TOMBSTONE_FLAG
+        binding.contact.decode()
+        for binding in stored(context)
+        if not binding.flags & TOMBSTONE_FLAG
     )
     assert remaining == written == [f"sip:{user}@h" for user in expected]
 
@@ -624,7 +628,7 @@ def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
     ],
 )
 def test_opensips_row_is_newer_than_bindings_from_before_start(
-    tokyo, mirror, make_mirror, child, contact, local_second, row_second, expected
+    tokyo, mirror, make_mirror, context, contact, local_second, row_second, expected
 ):
     put(mirror, changed_at(row_second, phone(b"sip:a@h")))
     written = time.strftime("%F %T", time.localtime(NOW + row_second))
@@ -636,21 +640,21 @@ def test_opensips_row_is_newer_than_bindings_from_before_start(
         mirror.table.read_with_commit_stamp(AOR)[1],
         [changed_at(local_second, phone(contact))],
     )
-    child.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
+    context.tables.process_table.claim_row(0, os.getpid(), "supervisor", NOW - 100)
     (started := make_mirror()).reconcile_with_database()
-    assert sorted(binding.version for binding in stored(child)) == [
+    assert sorted(binding.version for binding in stored(context)) == [
         record_version_for_time(NOW + n) for n in expected
     ]
     assert (mirror.clock.uses_local_time, started.clock.uses_local_time) == (False, True)
 
 
-def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, child):
+def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, context):
     put(mirror, changed_at(0, phone(b"sip:a@h")))
     mirror.table.commit(AOR, mirror.table.read_with_commit_stamp(AOR)[1], b"damaged", 0, 0)
     assert write(mirror) == ["sip:a@h"]
     by_hand = "contact_id = 0, kv_store = NULL, last_modified = '1900-01-01 00:00:01'"
     execute(mirror, f"UPDATE location SET {by_hand}"), mirror.reconcile_with_database()
-    assert [binding.contact for binding in stored(child)] == [b"sip:a@h"]
+    assert [binding.contact for binding in stored(context)] == [b"sip:a@h"]
 
 
 @pytest.mark.parametrize(
@@ -658,10 +662,10 @@ def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, child):
     [("contact_id = 7", False), ("kv_store = NULL", False), ("kv_store = NULL", True)],
 )
 def test_returning_node_recognizes_its_rows_by_id_or_version(
-    make_mirror, child, monkeypatch, change, use_domain
+    make_mirror, context, monkeypatch, change, use_domain
 ):
-    child.config = with_setting(child.config, "registrar", "match_call_id", True)
-    child.config = with_setting(child.config, "storage", "use_domain", use_domain)
+    context.config = with_setting(context.config, "registrar", "match_call_id", True)
+    context.config = with_setting(context.config, "storage", "use_domain", use_domain)
     monkeypatch.setattr(
         "workers.storage.mirror.consume_shutdown_marker", lambda *_: record_version_for_time(NOW)
     )
@@ -675,7 +679,7 @@ def test_returning_node_recognizes_its_rows_by_id_or_version(
     assert contacts(mirror) == ["sip:a@h", "sip:b@h"]
 
 
-def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
+def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, context):
     first = [changed_at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
     put(mirror, *first)
     execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), rescan(mirror)
@@ -688,7 +692,7 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
         mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], [*first[:2], local]
     )
     rescan(mirror)
-    assert [(binding.origin, binding.modified - NOW) for binding in stored(child)] == [
+    assert [(binding.origin, binding.modified - NOW) for binding in stored(context)] == [
         (7, -9),
         (8, -2),
         (7, -1),
@@ -698,7 +702,7 @@ def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
     )
 
 
-def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monkeypatch):
+def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, context, monkeypatch):
     monkeypatch.setattr(Config, "is_content_replicated", lambda *_: False)
     mirror = make_mirror()
     put(mirror, changed_at(80_000, phone(b"sip:a@h")))
@@ -706,13 +710,15 @@ def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monke
         commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
-    assert [binding.version for binding in stored(child)] == [record_version_for_time(NOW + 80_000)]
+    assert [binding.version for binding in stored(context)] == [
+        record_version_for_time(NOW + 80_000)
+    ]
     put(mirror, changed_at(160_000, phone(b"sip:a@h")))
     (
         commit_bindings(mirror.table, AOR, mirror.table.read_with_commit_stamp(AOR)[1], []),
         mirror.reconcile_with_database(),
     )
-    assert stored(child)[0].version <= record_version_for_time(int(time.time()) + 86_400), (
+    assert stored(context)[0].version <= record_version_for_time(int(time.time()) + 86_400), (
         "at most one day ahead"
     )
 
@@ -739,15 +745,15 @@ def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
         mirror.load_rows([{"expires": datetime(2020, 1, 1)}])
 
 
-def test_default_domain_is_first_listen_address(child):
+def test_default_domain_is_first_listen_address(context):
     listeners = (Endpoint("::1", 5060), Endpoint("127.0.0.1", 5060))
-    child.config = with_setting(
-        with_setting(child.config, "node", "domains", ()), "listen", "udp", listeners
+    context.config = with_setting(
+        with_setting(context.config, "node", "domains", ()), "listen", "udp", listeners
     )
-    assert default_domain(child) == b"[::1]"
+    assert default_domain(context) == b"[::1]"
 
 
-def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child):
+def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, context):
     over, table = changed_at(-9, phone(b"sip:over@h")), mirror.table
     over.expires = NOW - 1
     (
@@ -756,8 +762,8 @@ def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child
     )
     put(mirror, changed_at(0, phone(b"sip:a@h", 1)), changed_at(0, phone(b"sip:b@h")))
     moved = changed_at(1, phone(b"sip:moved@h", 1))  # the same flow
-    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [moved, stored(child)[1]])
-    assert (mirror.reconcile_with_database(), table.count, len(stored(child))) == (0, 1, 2)
+    commit_bindings(table, AOR, table.read_with_commit_stamp(AOR)[1], [moved, stored(context)[1]])
+    assert (mirror.reconcile_with_database(), table.count, len(stored(context))) == (0, 1, 2)
     put(mirror), write(mirror)
     counted = map(mirror.counters.get, (ids.STORAGE_TRANSACTIONS, ids.STORAGE_ROWS_DELETED))
     assert (contacts(mirror), *counted) == ([], 3, 3)
@@ -782,20 +788,20 @@ def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
     }
 
 
-def test_rows_without_domain_get_default_only_if_use_domain_is_off(make_mirror, child):
+def test_rows_without_domain_get_default_only_if_use_domain_is_off(make_mirror, context):
     for use_domain, key in ((True, b"bob"), (False, AOR)):
-        child.config = with_setting(child.config, "storage", "use_domain", use_domain)
+        context.config = with_setting(context.config, "storage", "use_domain", use_domain)
         put(mirror := make_mirror(), changed_at(0, phone(b"sip:a@h")), key=key)
         assert not any(execute(mirror, "SELECT domain FROM location"))
         assert (mirror.reconcile_with_database(), mirror.table.count) == (0, 1)
         put(mirror, key=key)
 
 
-def test_binding_whose_row_was_deleted_during_downtime_is_removed(mirror, child):
+def test_binding_whose_row_was_deleted_during_downtime_is_removed(mirror, context):
     put(mirror, changed_at(-9, phone(b"sip:a@h")))
-    write_shutdown_marker([mirror.database], child.config.node.id, [mirror.table])
+    write_shutdown_marker([mirror.database], context.config.node.id, [mirror.table])
     execute(mirror, "DELETE FROM location"), mirror.reconcile_with_database()
-    assert (write(mirror), stored(child)) == ([], [])
+    assert (write(mirror), stored(context)) == ([], [])
 
 
 @pytest.mark.parametrize("change", ["RENAME TO gone", "RENAME COLUMN kv_store TO gone"])

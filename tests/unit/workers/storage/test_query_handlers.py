@@ -95,7 +95,7 @@ class RecordingHandler(StorageQueryHandler):
 
 
 @pytest.fixture
-def handler(child: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
+def handler(context: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
     file = tmp_path / "users.db"
     create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
@@ -105,7 +105,7 @@ def handler(child: ChildProcessContext, tmp_path: Path) -> RecordingHandler:
             + [("u1", "example.net", "another")],
         )
     recording = RecordingHandler(
-        child, OneDatabase(Database(make_url(f"sqlite:///{file}"), child.log))
+        context, OneDatabase(Database(make_url(f"sqlite:///{file}"), context.log))
     )  # type: ignore[arg-type]
     recording.results = {}
     return recording
@@ -282,35 +282,37 @@ def status_page(states: str, *tables: int, loaded: bool = False) -> bytes:
         (status_page("down"), False),
     ],
 )
-def test_worker_waits_until_storage_can_answer_queries(child, text, waits, monkeypatch):
-    child.stop_fd, child.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
+def test_worker_waits_until_storage_can_answer_queries(context, text, waits, monkeypatch):
+    context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
     if text:
-        child.tables.storage_status.write(text)
+        context.tables.storage_status.write(text)
     clock = itertools.count()  # one second passes with each reading
     monkeypatch.setattr(
         "workers.runtime.storage_client.time", SimpleNamespace(monotonic=clock.__next__)
     )
-    wait_for_storage_ready(child, 3)
+    wait_for_storage_ready(context, 3)
     assert (next(clock) > 3) == waits
     if text:  # a worker that has bindings can serve while the rows are loaded
         contact = {"contact": "sip:a@192.0.2.7", "expires": 60}
-        CommandRegistry(child).call("ul_add", {"table_name": "location", "aor": "alice", **contact})
+        CommandRegistry(context).call(
+            "ul_add", {"table_name": "location", "aor": "alice", **contact}
+        )
         started_at = time.monotonic()
-        wait_for_storage_ready(child, 5.0)
+        wait_for_storage_ready(context, 5.0)
         assert time.monotonic() - started_at < 5
-    child.tables.storage_status.write(b"")
-    for fd in (child.stop_fd, child.supervisor_liveness_fd):
+    context.tables.storage_status.write(b"")
+    for fd in (context.stop_fd, context.supervisor_liveness_fd):
         os.eventfd_write(fd, 1)
-        wait_for_storage_ready(child, 3_600.0)
+        wait_for_storage_ready(context, 3_600.0)
         os.eventfd_read(fd)
-    os.close(child.stop_fd)
-    os.close(child.supervisor_liveness_fd)
+    os.close(context.stop_fd)
+    os.close(context.supervisor_liveness_fd)
 
 
-def test_replacement_worker_does_not_wait_for_storage(child):
-    child.predecessor_last_heartbeat_at = 7.0
+def test_replacement_worker_does_not_wait_for_storage(context):
+    context.predecessor_last_heartbeat_at = 7.0
     started_at = time.monotonic()
-    wait_for_storage_ready(child)
+    wait_for_storage_ready(context)
     assert time.monotonic() - started_at < 5
 
 
@@ -321,26 +323,26 @@ def fill(ring):
 
 
 @pytest.fixture
-def world(child: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
+def world(context: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
     """Yield a worker that can wake the storage process."""
     (tmp_path / "world").mkdir()
-    child.change_reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
+    context.change_reader_eventfds = [os.eventfd(0, os.EFD_NONBLOCK)]
     yield World(tmp_path / "world")
-    os.close(child.change_reader_eventfds[0])
+    os.close(context.change_reader_eventfds[0])
 
 
-def test_query_that_never_fits_into_the_queue_is_counted_as_lost(child, world):
-    fill(child.tables.storage_queries)
-    StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], Pending(), 0.5)
+def test_query_that_never_fits_into_the_queue_is_counted_as_lost(context, world):
+    fill(context.tables.storage_queries)
+    StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], Pending(), 0.5)
     world.wait(1)
-    assert child.tables.process_table.counter_total(INBOX_FULL) == 1
+    assert context.tables.process_table.counter_total(INBOX_FULL) == 1
 
 
-def test_query_is_retried_when_queue_is_full(child, world):
-    ring = child.tables.storage_queries
+def test_query_is_retried_when_queue_is_full(context, world):
+    ring = context.tables.storage_queries
     fill(ring)
-    child.index = 3
-    client = StorageClient(child, world.worker)
+    context.index = 3
+    client = StorageClient(context, world.worker)
     first, second = Pending(), Pending()
     client.query(QueryKind.DOMAINS, [], first)
     world.wait(0.5)
@@ -378,8 +380,8 @@ class RecordingPending(Pending):
         super().finish(result)
 
 
-def test_late_result_is_delivered_but_query_eventually_discarded(child, world, monkeypatch):
-    client = StorageClient(child, world.worker)
+def test_late_result_is_delivered_but_query_eventually_discarded(context, world, monkeypatch):
+    client = StorageClient(context, world.worker)
     late, never = RecordingPending(), RecordingPending()
     for pending in (late, never):
         client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], pending)
@@ -404,9 +406,9 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
     assert (refused.result, list(client.in_flight_queries)) == (TIMED_OUT, [4, 5])
 
 
-def test_query_with_longer_timeout_is_answered_later(child, world):
+def test_query_with_longer_timeout_is_answered_later(context, world):
     """This also holds when the query numbers wrap around."""
-    client = StorageClient(child, world.worker, first=0xFFFF_FFFE)
+    client = StorageClient(context, world.worker, first=0xFFFF_FFFE)
     patient, normal = RecordingPending(), RecordingPending()
     client.query(
         QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_QUERY_RESULT_WAIT_S
@@ -426,18 +428,18 @@ def test_query_with_longer_timeout_is_answered_later(child, world):
     assert patient.results == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
 
 
-def test_no_wait_when_no_database_is_configured(child, world):
-    child.config, pending = Config(), Pending()
-    child.stop_fd = child.supervisor_liveness_fd = child.wakeup_fd
-    wait_for_storage_ready(child, 3_600.0)
-    StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], pending)
+def test_no_wait_when_no_database_is_configured(context, world):
+    context.config, pending = Config(), Pending()
+    context.stop_fd = context.supervisor_liveness_fd = context.wakeup_fd
+    wait_for_storage_ready(context, 3_600.0)
+    StorageClient(context, world.worker).query(QueryKind.DOMAINS, [], pending)
     assert pending.result == UNAVAILABLE_RESULT
 
 
-def test_result_for_crashed_worker_is_ignored_by_replacement(child, world):
-    before = StorageClient(child, world.worker, 4_711 << 16)
+def test_result_for_crashed_worker_is_ignored_by_replacement(context, world):
+    before = StorageClient(context, world.worker, 4_711 << 16)
     before.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
-    successor, pending = StorageClient(child, world.worker, 4_712 << 16), Pending()
+    successor, pending = StorageClient(context, world.worker, 4_712 << 16), Pending()
     successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], pending)
     for number, row in ((before.last_query_id, b"alice"), (successor.last_query_id, b"bob")):
         successor.on_result_part(
@@ -463,7 +465,7 @@ USERS = ROWS_PER_PAGE + 1
     ],
 )
 def test_query_burst_preloads_all_subscribers_if_realms_are_known(
-    child, log, tmp_path, auth, state
+    context, log, tmp_path, auth, state
 ):
     url, last = f"sqlite:///{tmp_path}/crowd.db", ("alice", "Example.com", "secret", "0" * 32)
     create_tables(url)
@@ -472,18 +474,16 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         rows = [(f"u{number}", *last[1:]) for number in range(ROWS_PER_PAGE)]
         plain.executemany(f"INSERT INTO subscriber ({columns}) VALUES (?, ?, ?, ?)", [*rows, last])
     (directory := tmp_path / "own").mkdir()
-    node = child.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
+    node = context.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
     settings = {"enabled": True, "cache": 2 * USERS, "cache_ttl": 100, **auth}
-    child.config = Config.model_validate(
+    context.config = Config.model_validate(
         {"node": node, "storage": {"urls": [url]}, "auth": settings}
     )
-    child.tables = open_shared_tables(child.config, log)
-    databases, now = DatabaseSet(child), int(time.time())
-    groups, preloads = SubscriberPreloader(child, databases), []
-    (
-        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, 80.0),
-        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, 90.0),
-    )
+    context.tables = open_shared_tables(context.config, log)
+    databases, now = DatabaseSet(context), int(time.time())
+    groups, preloads = SubscriberPreloader(context, databases), []
+    for at in (80.0, 90.0):
+        groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
     assert groups.last_row_id < 0, "lookups spread over a long time are no burst"
     for at in (91.0, 165.0, 167.0):
         groups.count_lookups(1, at), groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD - 1, at)
@@ -492,15 +492,15 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
             pass
     is_read = state == RESULT_FOUND
     assert preloads == [is_read, False, is_read], "no second preload soon after a successful one"
-    realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
+    realm = {"use_domain": True, "calculate_ha1": context.config.auth.calculate_ha1}
     query = SubscriberQuery(b"alice", b"example.com", **realm)
-    user_cache = build_query_cache(child.config.auth, child.tables.access_tables).get_result(
+    entry = build_query_cache(context.config.auth, context.tables.access_tables).get_result(
         query.cache_key
     )
     record = query.encode_result_rows([[*(value.encode() for value in last), b"", b""]])
-    assert (user_cache.state, user_cache.body) == (state, record if is_read else b"")
+    assert (entry.state, entry.body) == (state, record if is_read else b"")
     if is_read:
-        cache = build_query_cache(child.config.auth, child.tables.access_tables)
+        cache = build_query_cache(context.config.auth, context.tables.access_tables)
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
             groups.last_row_id = ROWS_PER_PAGE
@@ -522,4 +522,4 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         groups.count_lookups(LOOKUP_COUNT_TRIGGERING_PRELOAD, 999.0)
         assert groups.last_row_id < 0
     databases.close()
-    child.tables.close(clean=True)
+    context.tables.close(clean=True)

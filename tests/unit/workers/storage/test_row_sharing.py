@@ -58,19 +58,21 @@ class Side:
     """One node's row replication thread, stepped and connected by the test."""
 
     def __init__(
-        self, child: ChildProcessContext, directory: Path, number: int, *tables: str
+        self, context: ChildProcessContext, directory: Path, number: int, *tables: str
     ) -> None:
         self.number, self.url = number, f"sqlite:///{directory}/{number}.db"
         if not (file := directory / f"{number}.db").exists():
             file.write_bytes(empty_database())
-        child = copy.copy(child)
-        storage = child.config.storage.model_copy(update={"urls": (self.url, "sqlite://")})
-        node = child.config.node.model_copy(update={"id": number})
-        child.config = child.config.model_copy(update={"storage": storage, "node": node})
+        context = copy.copy(context)
+        storage = context.config.storage.model_copy(update={"urls": (self.url, "sqlite://")})
+        node = context.config.node.model_copy(update={"id": number})
+        context.config = context.config.model_copy(update={"storage": storage, "node": node})
         self.inbox: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self.sent: list[Any] = []
         self.changes: list[Any] = []
-        self.thread = ProvisioningSyncThread(child, tables or TABLES, self.inbox, self.sent.append)
+        self.thread = ProvisioningSyncThread(
+            context, tables or TABLES, self.inbox, self.sent.append
+        )
         self.thread._sync_state.load_replication_state(wall_ms())
 
     def step(self, other: Side) -> None:
@@ -93,8 +95,8 @@ def exchange(one: Side, other: Side) -> None:
         one.step(other), other.step(one)
 
 
-def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
-    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+def test_rows_written_on_one_node_are_reported_on_both(context, tmp_path, lines):
+    one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')")
     exchange(one, other)
@@ -104,7 +106,7 @@ def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
             {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
         ]
     assert (
-        Side(child, tmp_path, 1).thread._sync_state.record_index.root_hash
+        Side(context, tmp_path, 1).thread._sync_state.record_index.root_hash
         == one.thread._sync_state.record_index.root_hash
     )
     assert any("invalid table replication message node=2" in line for line in lines)
@@ -115,15 +117,15 @@ def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
     for event in ("local row changes detected ", "rows received from node node=1 "):
         (line,) = (line for line in lines if event in line)
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
-    fewer = Side(child, tmp_path, 1, "domain")
+    fewer = Side(context, tmp_path, 1, "domain")
     assert [*fewer.thread._sync_state.record_index.tables] == ["domain"], (
         "the other tables are no longer replicated"
     )
 
 
-def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monkeypatch):
+def test_node_announces_checksum_right_after_applying_rows(context, tmp_path, monkeypatch):
     monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: 100.0))
-    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+    one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     reported, put = [], one.inbox.put
     one.inbox = SimpleNamespace(
@@ -138,13 +140,13 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
     )
 
 
-def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
-    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+def test_removal_reaches_node_that_was_offline_for_weeks(context, tmp_path):
+    one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
     add_user(one.url, "alice", "example.com", "example.com", "secret")
     exchange(one, other)
     with closing(sqlite3.connect(tmp_path / "1.db")) as database, database:
         database.execute("DELETE FROM subscriber")
-    one = Side(child, tmp_path, 1)
+    one = Side(context, tmp_path, 1)
     exchange(one, other)
     assert not in_database(other, "SELECT * FROM subscriber")
     results = []
@@ -156,8 +158,8 @@ def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
     assert results == [1, 1, 0]
 
 
-def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tmp_path, lines):
-    one, mismatched = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
+def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(context, tmp_path, lines):
+    one, mismatched = Side(context, tmp_path, 1), Side(context, tmp_path, 2, "subscriber")
     add_user(mismatched.url, "alice", "example.com", "example.com", "secret")
     exchange(one, mismatched)
     mismatched.thread._next_data_hash_broadcast_at = 0.0
@@ -166,15 +168,15 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tm
     assert sum("node replicates different tables" in line for line in lines) == 2, (
         "each node logs it once"
     )
-    same = Side(child, tmp_path, 2)
+    same = Side(context, tmp_path, 2)
     exchange(one, same)
     assert one.changes == [{"subscriber": [["alice", "example.com"]]}]
-    exchange(one, Side(child, tmp_path, 2, "subscriber"))
+    exchange(one, Side(context, tmp_path, 2, "subscriber"))
     assert sum("node replicates different tables node=2" in line for line in lines) == 2
 
 
-def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypatch):
-    side, clock = Side(child, tmp_path, 1), SimpleNamespace()
+def test_timing_of_checksum_announcements_and_requests(context, tmp_path, monkeypatch):
+    side, clock = Side(context, tmp_path, 1), SimpleNamespace()
     monkeypatch.setattr(provisioning, "time", clock)
     mark = side.thread._table_names_hash
     same, other, third = (
@@ -216,8 +218,8 @@ def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypa
         side.sent.clear()
 
 
-def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, monkeypatch):
-    thread, clock, waits = Side(child, tmp_path, 1).thread, [100.0], []
+def test_thread_sleeps_until_due_and_longer_after_slow_scan(context, tmp_path, monkeypatch):
+    thread, clock, waits = Side(context, tmp_path, 1).thread, [100.0], []
     monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: clock[-1]))
 
     def wait(timeout: float) -> tuple[int, bytes]:
@@ -232,8 +234,8 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, mon
     assert waits == [1, 0, 2, 2, 2, 1, 5, 2]
 
 
-def test_thread_survives_database_errors(child, tmp_path, lines):
-    thread, done = Side(child, tmp_path, 1).thread, []
+def test_thread_survives_database_errors(context, tmp_path, lines):
+    thread, done = Side(context, tmp_path, 1).thread, []
     errors = iter(
         (DatabaseUnavailable(), None, SqlStatementRejected("no"), KeyError(7), SystemExit())
     )
@@ -255,14 +257,14 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
     assert "table replication failed reason=KeyError(7)" in lines[-1]
 
 
-def test_messages_pass_between_thread_and_process(child):
-    changes, child.clusterer_mailbox, eventfd = (
+def test_messages_pass_between_thread_and_process(context):
+    changes, context.clusterer_mailbox, eventfd = (
         [],
         Mailbox.open(4_096),
         os.eventfd(0, os.EFD_NONBLOCK),
     )
     between = ProvisioningReplicator(
-        child, SimpleNamespace(on_rows_changed=changes.append), eventfd
+        context, SimpleNamespace(on_rows_changed=changes.append), eventfd
     )
     for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
@@ -273,13 +275,13 @@ def test_messages_pass_between_thread_and_process(child):
     between._post_to_main_loop({"domain": [["a"]]}), between._post_to_main_loop((258, b"said"))
     between.process_sync_thread_output()
     assert (changes, os.eventfd_read(eventfd)) == ([{"domain": [["a"]]}], 2)
-    assert child.clusterer_mailbox.pop_messages(9) == [
+    assert context.clusterer_mailbox.pop_messages(9) == [
         bytes((InternalMessage.PROVISIONED_ROWS, 2, 1)) + b"said"
     ]
     os.close(eventfd)
 
 
-def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
+def test_cluster_node_starts_row_replication_thread(context, monkeypatch):
     seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     def work(self):
@@ -287,10 +289,10 @@ def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
 
     monkeypatch.setattr(ProvisioningSyncThread, "run", work)
     changed = {"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)}
-    cluster = child.config.cluster.model_copy(update=changed)
-    child.config = child.config.model_copy(update={"cluster": cluster})
+    cluster = context.config.cluster.model_copy(update=changed)
+    context.config = context.config.model_copy(update={"cluster": cluster})
     before = {*threading.enumerate()}
-    ProvisioningReplicator(child, None, -1)
+    ProvisioningReplicator(context, None, -1)
     for thread in {*threading.enumerate()} - before:
         thread.join()
     assert seen.get_nowait() == ([*TABLES], True)
@@ -301,8 +303,8 @@ def in_database(side: Side, statement: str) -> list[tuple[Any, ...]]:
         return database.execute(statement).fetchall()
 
 
-def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
-    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+def test_changed_row_is_updated_in_place_on_peer(context, tmp_path):
+    one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
     in_database(other, "INSERT INTO domain (id, domain) VALUES (7, 'a.example')")
     exchange(one, other)
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
@@ -315,9 +317,9 @@ def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
             assert rows == [(number, "a.example", attrs)]
 
 
-def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
+def test_unshareable_rows_do_not_block_others(context, tmp_path, lines):
     """The cases are a keyless or missing table, a rejected row and an oversized row."""
-    one, other = (Side(child, tmp_path, number, "keyless", "domain") for number in (1, 2))
+    one, other = (Side(context, tmp_path, number, "keyless", "domain") for number in (1, 2))
     trigger = "WHEN NEW.domain LIKE 'bad%' BEGIN SELECT RAISE(ABORT, 'no'); END"
     in_database(other, f"CREATE TRIGGER judge BEFORE INSERT ON domain {trigger}")
     in_database(one, "CREATE TABLE keyless (name TEXT)")
@@ -345,7 +347,7 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     assert one.thread._sync_state.build_sync_response(0, [0] * SYNC_BUCKET_COUNT).records == []
 
 
-def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
+def test_a_table_of_several_pages_is_read_to_its_end(context, tmp_path, monkeypatch):
     for name in ("provisioning_state.ROWS_PER_PAGE", "provisioned_table.ROWS_PER_PAGE"):
         monkeypatch.setattr(f"workers.storage.{name}", 4)
     monkeypatch.setattr(
@@ -355,14 +357,14 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     )
     # so that several responses are needed
     monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 4_000)
-    one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
+    one, other = Side(context, tmp_path, 1, "domain"), Side(context, tmp_path, 2, "domain")
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
     in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
     exchange(one, other)
     assert in_database(other, "SELECT COUNT(*) FROM domain") == [(81,)]
     for side in (one, other):
         assert sum(len(change["domain"]) for change in side.changes) == 81
-        started = Side(child, tmp_path, side.number, "domain")
+        started = Side(context, tmp_path, side.number, "domain")
         assert (
             started.thread._sync_state.record_index.tables
             == side.thread._sync_state.record_index.tables
@@ -384,24 +386,24 @@ def config(config: Config) -> Config:
     return Config.model_validate({**sections, **more})
 
 
-def test_changed_rows_trigger_reload_in_their_readers(child):
+def test_changed_rows_trigger_reload_in_their_readers(context):
     reloads: list[Any] = []
-    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=reloads.append))  # type: ignore[arg-type]
-    child.tables.shards.distribute_shards([1])
+    readers = RowCacheInvalidator(context, SimpleNamespace(request_load=reloads.append))  # type: ignore[arg-type]
+    context.tables.shards.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
     readers.on_rows_changed({"dialplan": [["1"]]})
-    messages = [data for *_, data in child.tables.inbox(1).pop_batch(9)]
+    messages = [data for *_, data in context.tables.inbox(1).pop_batch(9)]
     lists = (DOMAIN_TABLE_LIST_ID, ADDRESS_TABLE_LIST_ID, DIALPLAN_TABLE_LIST_ID)
     assert sorted(messages) == [
         bytes((InternalMessage.RELOAD_CACHED_TABLE, number)) for number in lists
     ]
     assert not reloads
-    child.config = with_setting(child.config, "media", "table", "rtpengine")
+    context.config = with_setting(context.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
         readers.on_rows_changed({"own": [["1"]], table: [["1"]]})
         assert reloads.pop().kind == QueryKind.GATEWAYS
     readers._process_context = SimpleNamespace(
-        config=child.config, tables=SimpleNamespace(access_tables=None)
+        config=context.config, tables=SimpleNamespace(access_tables=None)
     )
     readers.on_rows_changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
 
@@ -421,16 +423,16 @@ def test_changed_rows_trigger_reload_in_their_readers(child):
         ({"dbaliases": [["7"]]}, False),
     ],
 )
-def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
+def test_changed_subscriber_row_invalidates_cache(context, more, is_kept):
     now = int(time.time())
-    user_cache = get_subscriber_cache(child, child.tables.access_tables)
+    user_cache = get_subscriber_cache(context, context.tables.access_tables)
     keys = [
-        subscriber_cache_keys(child.config, user, "example.com")[0] for user in ("alice", "bob")
+        subscriber_cache_keys(context.config, user, "example.com")[0] for user in ("alice", "bob")
     ]
     for key in keys:
         user_cache.store_result(key, RESULT_FOUND, b"", now)
     changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
-    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=lambda _: None))  # type: ignore[arg-type]
+    readers = RowCacheInvalidator(context, SimpleNamespace(request_load=lambda _: None))  # type: ignore[arg-type]
     readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
     assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [
         False,
@@ -439,14 +441,14 @@ def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
 
 
 @pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", AllowedUrisQuery)])
-def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
-    now, user_cache = int(time.time()), get_subscriber_cache(child, child.tables.access_tables)
+def test_changed_alias_or_uri_row_invalidates_cache(context, table, kind):
+    now, user_cache = int(time.time()), get_subscriber_cache(context, context.tables.access_tables)
     keys = [kind(user, b"example.com").cache_key for user in (b"Alice", b"bob")]
     for key in keys:
         user_cache.store_result(key, RESULT_FOUND, b"", now)
     rest = ["Example.com", *(["sales"] if table == "uri" else [])]
     changes = {table: [["carol", *rest], ["Alice", *rest]]}
-    RowCacheInvalidator(child, None).on_rows_changed(changes)  # type: ignore[arg-type]
+    RowCacheInvalidator(context, None).on_rows_changed(changes)  # type: ignore[arg-type]
     assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [False, True]
 
 
@@ -459,9 +461,9 @@ def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
         ([(1, 0, 0, 0), (60, 70, 0, 0), (61, 0, 0, 0), (120, 0, 0, 0), (121, 0, 0, 70)], 2),
     ],
 )
-def test_mass_deletion_is_replicated_only_after_a_delay(child, tmp_path, lines, steps, waits):
+def test_mass_deletion_is_replicated_only_after_a_delay(context, tmp_path, lines, steps, waits):
     """Tables are often emptied and refilled, and peers must not lose their users meanwhile."""
-    side, now, before = Side(child, tmp_path, 1, "domain"), wall_ms(), None
+    side, now, before = Side(context, tmp_path, 1, "domain"), wall_ms(), None
     for second, count, content, reported in [(0, 70, 0, 70), *steps]:
         if (count, content) != before:
             in_database(side, "DELETE FROM domain")
@@ -516,8 +518,8 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("by_checksums")
-def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path):
-    one, other = (Side(child, tmp_path, number) for number in (1, 2))
+def test_immediate_undo_of_replicated_change_is_replicated_back(context, tmp_path):
+    one, other = (Side(context, tmp_path, number) for number in (1, 2))
     first = "INSERT INTO domain (id, domain, attrs) VALUES (1, 'a', 'old')"
     in_database(one, first), scan(one), scan(other), pull(one, other), scan(other)
     for change, undoing, keys in (
@@ -536,9 +538,9 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path)
 
 
 @pytest.mark.usefixtures("by_checksums")
-def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, monkeypatch):
+def test_write_during_scan_and_later_undo_are_both_detected(context, tmp_path, monkeypatch):
     side, traces = (
-        Side(child, tmp_path, 1, "domain"),
+        Side(context, tmp_path, 1, "domain"),
         provisioning_state._read_database_write_marker,
     )
 
@@ -555,10 +557,10 @@ def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, mon
 
 
 @pytest.mark.parametrize(("records", "letters"), [(100, 0), (20, 300)])
-def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, records, letters):
+def test_each_response_fits_message_size_limit(context, tmp_path, monkeypatch, records, letters):
     """The cases are many removals, which have no rows, and a few long rows."""
     monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 2_000)
-    side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
+    side, keys = Side(context, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
     rows = side.thread._sync_state
     if letters:
         values = ", ".join(f"('{name}', '{'ü' * letters}')" for (name,) in keys)
@@ -579,10 +581,10 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
     )
 
 
-def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatch):
+def test_responses_cover_all_tables_bucket_by_bucket(context, tmp_path, monkeypatch):
     """An oversized record does not hide the others in its bucket."""
     monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 1)
-    side = Side(child, tmp_path, 1)
+    side = Side(context, tmp_path, 1)
     names = sorted(map(str, range(200)), key=lambda name: record_id_for_key("domain", [name]))
     long, short = next(
         pair
@@ -604,15 +606,15 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     assert sorted(reported) == sorted((short, names[0], names[-1], "alice"))
 
 
-def test_change_between_numbers_with_equal_python_hash_is_detected(child, tmp_path):
-    side = Side(child, tmp_path, 1, "dr_rules")
+def test_change_between_numbers_with_equal_python_hash_is_detected(context, tmp_path):
+    side = Side(context, tmp_path, 1, "dr_rules")
     in_database(side, "INSERT INTO dr_rules (groupid, prefix, priority) VALUES ('0', '49', -1)")
     scan(side), in_database(side, "UPDATE dr_rules SET priority = -2")
     assert scan(side) == {"dr_rules": [["49", "0"]]}
 
 
-def test_rows_that_share_a_key_can_be_added_changed_and_removed(child, tmp_path):
-    one, other = (Side(child, tmp_path, number, "dr_rules") for number in (1, 2))
+def test_rows_that_share_a_key_can_be_added_changed_and_removed(context, tmp_path):
+    one, other = (Side(context, tmp_path, number, "dr_rules") for number in (1, 2))
     new = "INSERT INTO dr_rules (ruleid, groupid, prefix, priority)"
     query = "SELECT groupid, priority, gwlist FROM dr_rules ORDER BY 1, 2"
     scan(other)
@@ -637,10 +639,10 @@ def test_rows_that_share_a_key_can_be_added_changed_and_removed(child, tmp_path)
         ("PRIMARY KEY (name), UNIQUE (binding_URI), UNIQUE (name, site)", ["sip:b"]),
     ],
 )
-def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypatch, keys, second):
+def test_custom_table_rows_are_identified_by_its_keys(context, tmp_path, monkeypatch, keys, second):
     """PostgreSQL lowercases column names."""
     monkeypatch.setattr("workers.storage.provisioned_table.ROWS_PER_PAGE", 2)
-    one, other = (Side(child, tmp_path, number, "own") for number in (1, 2))
+    one, other = (Side(context, tmp_path, number, "own") for number in (1, 2))
     name = "name TEXT DEFAULT (hex(randomblob(9)))"
     ddl = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
     in_database(one, ddl), in_database(other, ddl.lower()), scan(other)
@@ -652,8 +654,8 @@ def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypat
     assert results == [("sip:a", "\ufffd"), ("sip:b", "new"), ("sip:c", "\ufffd")]
 
 
-def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines):
-    side, reported = Side(child, tmp_path, 1, "dr_groups"), []
+def test_table_is_logged_each_time_it_becomes_unshareable(context, tmp_path, lines):
+    side, reported = Side(context, tmp_path, 1, "dr_groups"), []
     key, both = "id INTEGER PRIMARY KEY", "username, domain"
     for columns in (both, both, f"{key}, {both}", f"{key}, username", f"{key}, {both}", ""):
         in_database(side, "DROP TABLE dr_groups")
@@ -666,8 +668,8 @@ def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines
     assert reported == [1, 1, 1, 2, 2, 3]
 
 
-def test_delete_update_and_insert_apply_together_without_version_table(child, tmp_path):
-    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+def test_delete_update_and_insert_apply_together_without_version_table(context, tmp_path):
+    one, other = (Side(context, tmp_path, number, "domain") for number in (1, 2))
     (
         in_database(other, "DROP TABLE sipherd_provisioned"),
         other.thread._sync_state.load_replication_state(0),
@@ -681,8 +683,8 @@ def test_delete_update_and_insert_apply_together_without_version_table(child, tm
     assert results == [("b", "2"), ("c", "2")]
 
 
-def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
-    sides = [Side(child, tmp_path, number, "domain") for number in (1, 2)]
+def test_conflicting_rows_converge_on_one_winner(context, tmp_path):
+    sides = [Side(context, tmp_path, number, "domain") for number in (1, 2)]
     in_database(sides[0], "ALTER TABLE domain ADD COLUMN more DEFAULT 'here alone'")
 
     def write(side: Side, text: str) -> None:
@@ -700,14 +702,14 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
 
     write(sides[0], "one"), write(sides[1], "two")
     assert agreed(1_000) == "one", "initially, the node with the lowest ID wins"
-    third = Side(child, tmp_path, 3, "domain")
+    third = Side(context, tmp_path, 3, "domain")
     assert (scan(third), pull(sides[1], third)) == ({}, {"domain": [["a"]]})
     assert (
         third.thread._sync_state.record_index.root_hash
         == sides[0].thread._sync_state.record_index.root_hash
     )
     write(sides[1], "while it was stopped")
-    sides[1] = Side(child, tmp_path, 2, "domain")
+    sides[1] = Side(context, tmp_path, 2, "domain")
     assert agreed(2_000) == "while it was stopped"
     write(sides[0], "one"), write(sides[1], "two")
     assert agreed(3_000) in ("one", "two"), "either of two simultaneous writes may win"
@@ -716,12 +718,12 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
     write(sides[0], "still later")
     assert agreed(5_000) == "still later"
     in_database(sides[1], "DELETE FROM domain")
-    sides[1] = Side(child, tmp_path, 2, "domain")
+    sides[1] = Side(context, tmp_path, 2, "domain")
     assert agreed(6_000) == ""
 
 
-def test_unscanned_local_change_is_neither_sent_nor_overwritten(child, tmp_path):
-    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+def test_unscanned_local_change_is_neither_sent_nor_overwritten(context, tmp_path):
+    one, other = (Side(context, tmp_path, number, "domain") for number in (1, 2))
     in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')"), scan(one), scan(other)
     in_database(one, "UPDATE domain SET attrs = 'unseen' WHERE domain = 'a'")
     in_database(other, "INSERT INTO domain (domain, attrs) VALUES ('b', 'unseen')")
@@ -729,8 +731,8 @@ def test_unscanned_local_change_is_neither_sent_nor_overwritten(child, tmp_path)
     assert in_database(other, "SELECT domain, attrs FROM domain") == [("b", "unseen")]
 
 
-def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, monkeypatch):
-    side = Side(child, tmp_path, 1, "domain")
+def test_tables_are_scanned_only_when_they_may_have_changed(context, tmp_path, monkeypatch):
+    side = Side(context, tmp_path, 1, "domain")
     rows = side.thread._sync_state
     for name in "ab":  # a new connection restarts the change counter
         (
@@ -752,8 +754,8 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
         assert scan(side) == {}, "no scan without a write"
 
 
-def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch):
-    side = Side(child, tmp_path, 1, "domain")
+def test_undo_after_half_finished_scan_is_detected(context, tmp_path, monkeypatch):
+    side = Side(context, tmp_path, 1, "domain")
     rows = side.thread._sync_state
     in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), scan(side)
     root = rows.record_index.root_hash
@@ -770,8 +772,8 @@ def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch)
     assert rows.record_index.root_hash == root
 
 
-def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
-    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+def test_restored_database_recovers_lost_changes_from_peers(context, tmp_path):
+    one, other = (Side(context, tmp_path, number, "domain") for number in (1, 2))
     in_database(one, "INSERT INTO domain (domain) VALUES ('changed'), ('removed')")
     scan(one), scan(other), pull(one, other), in_database(one, f"VACUUM INTO '{tmp_path}/copy'")
     in_database(one, "INSERT INTO domain (domain) VALUES ('added')")
@@ -785,8 +787,8 @@ def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
     assert (scan(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])
 
 
-def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatch):
-    one, other = (Side(child, tmp_path, number) for number in (1, 2))
+def test_changes_are_reported_despite_outage_halfway(context, tmp_path, monkeypatch):
+    one, other = (Side(context, tmp_path, number) for number in (1, 2))
     add_user(one.url, "alice", "example.com", "example.com", "secret"), scan(other)
     in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
     for side, step in ((one, lambda: scan(one)), (other, lambda: pull(one, other))):

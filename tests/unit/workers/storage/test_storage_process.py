@@ -101,16 +101,16 @@ WRITE_BACK, WRITE_THROUGH = "single-instance-sql-write-back", "single-instance-s
 class Storage:
     """Storage process with helpers to register phones, set up calls and inspect two databases."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child, self.now = child, 100.0
-        child.change_reader_eventfds = [-1] * 8
+    def __init__(self, context: ChildProcessContext) -> None:
+        self.context, self.now = context, 100.0
+        context.change_reader_eventfds = [-1] * 8
         self.begin()
         self.editor = LocationEditor(
-            child.tables.location, build_registrar_rules(child), HybridClock()
+            context.tables.location, build_registrar_rules(context), HybridClock()
         )
 
     def begin(self) -> None:
-        self.process = StorageProcess(self.child)
+        self.process = StorageProcess(self.context)
 
     def end(self) -> None:
         self.process.database_set.close()
@@ -134,7 +134,7 @@ class Storage:
 
     def call(self, number: int = 1) -> DialogTracker:
         """Create an answered call and return its dialog tracker."""
-        tracker = create_dialog_tracker(self.child, HybridClock())
+        tracker = create_dialog_tracker(self.context, HybridClock())
         tracker.store.set_time(time.time_ns() // 1_000_000)
         call = tracker.create(invite(number), b"s:1")
         call.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
@@ -142,7 +142,7 @@ class Storage:
 
     def execute(self, statement: str, *values: object, database: int = 0) -> list[Any]:
         """Run `statement` as another database client and return the rows."""
-        url = self.child.config.storage.urls[database]
+        url = self.context.config.storage.urls[database]
         with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as plain, plain:
             return plain.execute(statement, values).fetchall()
 
@@ -190,9 +190,9 @@ class Storage:
         """Send a query to the storage process and return the result parts with their status."""
         encoded = [field if isinstance(field, bytes) else b"%d" % field for field in fields]
         query = encode_storage_query(StorageQuery(kind, 0, 0, [*encoded]))
-        assert self.child.tables.storage_queries.push(0, b"", 0, query)
+        assert self.context.tables.storage_queries.push(0, b"", 0, query)
         self.advance()
-        messages = [data for *_, data in self.child.tables.inbox(0).pop_batch(9)]
+        messages = [data for *_, data in self.context.tables.inbox(0).pop_batch(9)]
         return [
             decode_result_part(data[1:])
             for data in messages
@@ -201,7 +201,7 @@ class Storage:
 
     @property
     def status(self) -> dict[str, Any]:
-        page: dict[str, Any] = orjson.loads(self.child.tables.storage_status.read())
+        page: dict[str, Any] = orjson.loads(self.context.tables.storage_status.read())
         return page
 
 
@@ -237,8 +237,8 @@ def config(tmp_path: Path, settings: dict[str, Any], empty: bytes) -> Config:
 
 
 @pytest.fixture
-def storage(child: ChildProcessContext) -> Iterator[Storage]:
-    instance = Storage(child)
+def storage(context: ChildProcessContext) -> Iterator[Storage]:
+    instance = Storage(context)
     yield instance
     instance.end()
 
@@ -248,7 +248,7 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     """The confirmation does not wait for dialogs that are written as well."""
     storage.play()
     storage.register("alice")
-    ring, stores, seen = storage.child.tables.changes, storage.process.database_set, []
+    ring, stores, seen = storage.context.tables.changes, storage.process.database_set, []
 
     def record(event: object) -> None:
         seen.append((event, ring.processed_position(STORAGE_CHANGE_READER) == ring.head_position))
@@ -263,25 +263,25 @@ def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
     )
     assert storage.play() == [{"alice"}, set()]
     assert seen == [(LOCATION, False), (("refused", ring.head_position), False), (DIALOGS, True)]
-    messages = storage.child.tables.inbox(0).pop_batch(9)
+    messages = storage.context.tables.inbox(0).pop_batch(9)
     assert messages[-1][-1][0] == InternalMessage.DATABASE_WRITES_COMMITTED
 
 
 @pytest.fixture
 def store(storage: Storage, monkeypatch) -> MemoryStore:
     """Store bindings in a fake key-value store, and dialogs in the second database."""
-    child, store = storage.child, MemoryStore(Server())
+    context, store = storage.context, MemoryStore(Server())
     kinds = {"redis": lambda *_: store}
     monkeypatch.setattr(database_set, "store_class_for_url", lambda url: kinds.get(url[:5]))
-    urls = ("redis://127.0.0.1/0", child.config.storage.urls[1])
-    child.config = with_setting(child.config, "storage", "urls", urls)
+    urls = ("redis://127.0.0.1/0", context.config.storage.urls[1])
+    context.config = with_setting(context.config, "storage", "urls", urls)
     storage.end(), storage.begin()
     return store
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage, store):
-    tables, stores = storage.child.tables, storage.process.database_set
+    tables, stores = storage.context.tables, storage.process.database_set
     storage.register("a"), storage.call(), storage.advance(1)
     storage.call(2), storage.advance(1)
     assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
@@ -298,15 +298,15 @@ def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("has_phones", [True, False])
 def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, store, has_phones):
-    child = storage.child
+    context = storage.context
     store.is_cut = not has_phones
     if has_phones:
         storage.process.database_set.databases[0].breaker.record_failure(time.monotonic() + 1_000)
     storage.register("a"), storage.call(1)
     storage.advance(1)
     assert (
-        child.tables.changes.processed_position(STORAGE_CHANGE_READER)
-        == child.tables.changes.head_position
+        context.tables.changes.processed_position(STORAGE_CHANGE_READER)
+        == context.tables.changes.head_position
     ) == has_phones
     assert [*store.server.primary.documents] == [b"a@example.com"] * has_phones
     assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
@@ -318,12 +318,12 @@ def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, stor
     listed = [(database["in_use"], database["pending"]) for database in storage.status["databases"]]
     assert listed == [(has_phones, 0), (not has_phones, 0)]
     storage.put(opensips_row(2, 5060), database=1), storage.query(QueryKind.SYNC_DIALOGS)
-    assert child.tables.dialogs.count == 1 + (not has_phones)
+    assert context.tables.dialogs.count == 1 + (not has_phones)
     assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
     assert storage.process.idle_sleep_s == 0.1, (
         "short, so that registrations at other servers are seen quickly"
     )
-    assert (child.tables.process_table.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
+    assert (context.tables.process_table.counter_total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
     storage.process.database_set.databases.clear()
     assert storage.process.database_set.fetch_rows(text("SELECT 1")) == [], (
         "without an SQL database there are no rows"
@@ -350,7 +350,7 @@ def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
     storage.query(QueryKind.FLUSH)
     assert storage.play()[0] == {"alice", "bob", "carol", "dave"}
     assert storage.status["flushes"] == flushes + 1
-    assert not storage.child.tables.inbox(1).pop_batch(9), "no worker waits for it"
+    assert not storage.context.tables.inbox(1).pop_batch(9), "no worker waits for it"
 
 
 @pytest.mark.parametrize(
@@ -371,7 +371,7 @@ def test_reconnected_database_receives_missed_writes(storage, settings, second):
     assert storage.play(1) == [{"a"}, second]
     assert in_use() == [True, bool(second)]
     forgotten_before = persisted_removal_version(
-        storage.child.tables.storage_status.read(), LOCATION
+        storage.context.tables.storage_status.read(), LOCATION
     )
     has_all = forgotten_before >= record_version_for_time(started_at - UNCOMMITTED_CHANGE_MARGIN_S)
     assert has_all == bool(second), "an inactive database may still have the removed rows"
@@ -408,7 +408,7 @@ def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start
     storage.register("a"), storage.call()
     assert storage.play(1)[0] == {"a"}
     if is_second_start:  # after a clean restart, rows missing at first count as removed
-        storage.child.tables.process_table.release_row(3)  # the last worker
+        storage.context.tables.process_table.release_row(3)  # the last worker
         storage.process.shut_down()
         storage.end(), storage.begin()
         storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
@@ -450,7 +450,7 @@ def test_restored_stale_rows_are_replaced_by_newer_state(storage):
 
 def test_up_to_date_database_gets_no_writes_on_return(storage):
     def written() -> int:
-        return storage.child.tables.process_table.counter_total(ids.STORAGE_ROWS_WRITTEN)
+        return storage.context.tables.process_table.counter_total(ids.STORAGE_ROWS_WRITTEN)
 
     storage.query(QueryKind.SET_DATABASE, 1, 0, 0)
     storage.register("a"), storage.play(1)
@@ -508,7 +508,7 @@ def test_databases_lost_while_idle_are_shown_as_down(storage, records):
 
 
 def test_start_without_usable_database_reports_not_loaded(storage):
-    for url in storage.child.config.storage.urls:
+    for url in storage.context.config.storage.urls:
         Path(url.removeprefix("sqlite:///")).write_bytes(b"no database" * 99)
     storage.advance()
     assert (storage.status["loaded"], storage.status["away"]) == (False, True)
@@ -521,7 +521,7 @@ def test_change_ring_overrun_triggers_full_comparison(storage, lines):
     storage.register("b"), storage.play()
     storage.register("a"), storage.call()
     storage.editor.remove_aor(b"b@example.com", int(time.time()) * 1_000)
-    ring = storage.child.tables.changes
+    ring = storage.context.tables.changes
     for _ in range(70_000):  # more than the ring holds
         ring.append_change(99, b"x")
     assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
@@ -551,11 +551,11 @@ ROWS = (
     ],
 )
 def test_policy_query_result_is_limited(storage, limit, size, seconds, status):
-    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql_pool
+    urls, queries = storage.context.config.storage.urls, storage.process.policy_sql_pool
     statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
     values = {"most": limit, **({"size": size} if size else {})}
     job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), statement, values, 0.0)
-    readers = [PolicySqlSession(url, storage.child.log, is_read_only=True) for url in urls]
+    readers = [PolicySqlSession(url, storage.context.log, is_read_only=True) for url in urls]
     assert queries.run_queries(readers, [job], seconds)[0][0] == status
     for reader in readers:
         reader.database.close()
@@ -578,7 +578,7 @@ def test_query_thread_connects_with_database_password(storage, monkeypatch):
         passwords.extend(each.url.password for each, _ in databases)
         raise SystemExit
 
-    queries.databases = [Database("mysql+mysqldb://us:secret@127.0.0.1/x", storage.child.log)]
+    queries.databases = [Database("mysql+mysqldb://us:secret@127.0.0.1/x", storage.context.log)]
     monkeypatch.setattr(queries, "wait_for_next_batch", no_job)
     with pytest.raises(SystemExit):
         queries.run_thread()
@@ -611,10 +611,10 @@ def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_seco
     assert not storage.status["written"]
     assert sum("dialogs not written" in line for line in lines) == 1
     if is_second_start:  # the restarted process must not treat the calls as ended
-        storage.child.tables.process_table.release_row(3)  # the last worker
+        storage.context.tables.process_table.release_row(3)  # the last worker
         storage.process.shut_down(), storage.end(), storage.begin(), storage.play()
         assert sum("dialogs not written" in line for line in lines) == 2
-    create_tables(storage.child.config.storage.urls[0])
+    create_tables(storage.context.config.storage.urls[0])
     storage.play(1), storage.play(1)
     assert storage.users("dialog", "callid") == {"call-1", "call-2"}
 
@@ -636,7 +636,7 @@ def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeyp
 @pytest.mark.parametrize("settings", [{"calls": "realtime", "auth": True}])
 def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     """The work is changes, row rescans, queries, and subscriber preloading after a query burst."""
-    child, names = storage.child, "abcde"
+    context, names = storage.context, "abcde"
     for module, name, value in (
         (process, "MAX_TABLE_CHANGES_PER_TICK", 2),
         (process, "MAX_QUERIES_PER_TICK", 4),
@@ -661,21 +661,21 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     phones.start_rescan(), storage.advance()
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
-    user_cache, keys = get_subscriber_cache(child, child.tables.access_tables), []
-    child.tables.storage_queries.push(0, b"", 0, b"no query")
+    user_cache, keys = get_subscriber_cache(context, context.tables.access_tables), []
+    context.tables.storage_queries.push(0, b"", 0, b"no query")
     for number, name in enumerate(user.encode() for user in names):
         keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
         query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
-        child.tables.storage_queries.push(0, b"", 0, encode_storage_query(query))
+        context.tables.storage_queries.push(0, b"", 0, encode_storage_query(query))
     storage.advance()
     messages = [
         data
-        for *_, data in child.tables.inbox(0).pop_batch(99)
+        for *_, data in context.tables.inbox(0).pop_batch(99)
         if data[0] == InternalMessage.STORAGE_RESULT
     ]
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in messages] == [*names]
     assert (
-        child.tables.process_table.counter_total(ids.STORAGE_QUESTIONS),
+        context.tables.process_table.counter_total(ids.STORAGE_QUESTIONS),
         user_cache.table.count,
     ) == (6, 0)
     storage.query(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
@@ -687,14 +687,14 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
         (inf, 0, InternalMessage.STORAGE_RESULT, b"late")
     )
     storage.advance()
-    assert storage.child.tables.inbox(0).pop_batch(9)[0][-1][1:] == b"late"
+    assert storage.context.tables.inbox(0).pop_batch(9)[0][-1][1:] == b"late"
 
 
 def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
-    storage.child.change_reader_eventfds[STORAGE_CHANGE_READER] = eventfd = os.eventfd(0)
+    storage.context.change_reader_eventfds[STORAGE_CHANGE_READER] = eventfd = os.eventfd(0)
     storage.end(), storage.begin()
     assert storage.process.provisioning_replicator._wake_fd == eventfd
-    inbox = storage.child.tables.inbox(0)
+    inbox = storage.context.tables.inbox(0)
     for size in (60_000, 1_000, 1):
         while inbox.push(0, b"", 0, bytes(size)):
             pass
@@ -716,7 +716,7 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
     monkeypatch.setattr(storage.process, "_run_background_tasks", times.append)
     select_one = StorageQuery(QueryKind.QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0))
     for share in (0, 0.5, 1.6):
-        storage.child.tables.storage_queries.push(0, b"", 0, encode_storage_query(select_one))
+        storage.context.tables.storage_queries.push(0, b"", 0, encode_storage_query(select_one))
         storage.process.tick(storage.now + 1 + share * process.MIN_BACKGROUND_TASK_INTERVAL_S)
     assert len(times) == runs
     storage.process.tick(times[-1])  # woken for another reason
@@ -730,7 +730,7 @@ def test_row_replication_messages_pass_to_and_from_clusterer(storage):
         b"theirs",
     )
     messages = []
-    storage.child.clusterer_mailbox = SimpleNamespace(
+    storage.context.clusterer_mailbox = SimpleNamespace(
         put=lambda data: messages.append(data) or True
     )
     storage.process.provisioning_replicator._thread_output_queue.put((2, b"rows"))
@@ -754,7 +754,7 @@ def test_storage_statistics_are_counted(storage):
     def counted() -> dict[str, int]:
         totals = zip(
             ids.COUNTER_NAMES,
-            storage.child.tables.process_table.counter_totals(ids.COUNTER_COUNT),
+            storage.context.tables.process_table.counter_totals(ids.COUNTER_COUNT),
             strict=True,
         )
         return {name[8:]: n for name, n in totals if name.startswith("storage:") and n}
@@ -783,16 +783,18 @@ def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, li
     storage.play()
     storage.register("a"), storage.register("b"), storage.play()
     assert storage.users(column="domain") == domains
-    table = storage.child.tables.location
+    table = storage.context.tables.location
     for key in (b"a@example.com", b"b@example.com"):
         table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
-    storage.child.tables.storage_status.write(b"")
+    storage.context.tables.storage_status.write(b"")
     storage.end(), storage.begin()
     assert not storage.status["loaded"]
     assert storage.play()[0] == {"a", "b"}
     assert storage.status["loaded"]
     assert table.count == 2
-    loaded = f"rows loaded table=location database={storage.child.config.storage.urls[0]} records=2"
+    loaded = (
+        f"rows loaded table=location database={storage.context.config.storage.urls[0]} records=2"
+    )
     assert sum(loaded in line for line in lines) == 1
     storage.end(), storage.begin()
     assert storage.status["loaded"], "workers do not wait for a third database"
@@ -800,12 +802,12 @@ def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, li
 
 @pytest.mark.parametrize("settings", [{"use_domain": False, "policy": "parallel"}])
 def test_rows_omit_new_default_domain_after_reload(storage):
-    child, now, results = storage.child, int(time.time()), []
+    context, now, results = storage.context, int(time.time()), []
     for aor in (b"a@example.com", b"b@b.example"):
         storage.editor.add_binding(aor, phone(b"sip:a@h"), now, now * 1_000)
     for domains in (("example.com", "b.example"), ("b.example", "example.com")):
-        child.config = with_setting(child.config, "node", "domains", domains)
-        child.prepare_reload(child)()
+        context.config = with_setting(context.config, "node", "domains", domains)
+        context.prepare_reload(context)()
         storage.play(1)
         names = "username || '@' || ifnull(domain, '')"
         results.append(storage.users(column=names))
@@ -829,7 +831,7 @@ def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, expec
         rows.append(len(storage.users("dialog", "callid")))
     assert rows == expected
     assert tracker.match_dialog(in_dialog_request(b"BYE", 2, number=2)).on_bye_response(2, 200)
-    storage.child.tables.process_table.release_row(3)  # the last worker
+    storage.context.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()
     assert storage.users("dialog", "callid") == {"call-1"}
 
@@ -838,7 +840,7 @@ def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, expec
 def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, FieldValues], QueryResultPart]:
     """Return a function that runs a query on a single thread and returns its result part."""
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 1)
-    inbox = storage.child.tables.inbox(1)
+    inbox = storage.context.tables.inbox(1)
 
     def ask(kind: QueryKind, fields: FieldValues) -> QueryResultPart:
         if kind != QueryKind.SUBSCRIBER:
@@ -952,12 +954,12 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
 def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
-    child, source = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
+    context, source = storage.context, Address.parse(b"127.0.0.1", 5070).sockaddr
     started_at = time.strftime("%F %T")
     request = build_register("first", 5071, domain="example.com")
     storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
     for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
-        child.tables.access_tables.row_lists.publish_rows(
+        context.tables.access_tables.row_lists.publish_rows(
             DOMAIN_TABLE_LIST_ID, [[domain.encode(), None, b"0"]]
         )
         for cseq in (1, 2):
@@ -966,7 +968,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
                 storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")[0][0]
                 == b"200"
             )
-            child.prepare_reload(child)()
+            context.prepare_reload(context)()
         assert storage.query(QueryKind.LOOKUP, f"{user}@{domain}".encode())
     assert storage.users(column="domain") == {None, "new.example", "next.example"}
     assert min(storage.users(column="last_modified")) >= started_at, "in the database's time zone"
@@ -976,7 +978,7 @@ def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
 @pytest.mark.parametrize("is_another", [False, True])
 def test_rows_deleted_by_others_during_downtime_count_as_ended(storage, is_another):
     """A different database, such as an old backup, lacks the shutdown marker and is refilled."""
-    tables = storage.child.tables
+    tables = storage.context.tables
     storage.play()
     storage.call(), storage.register("alice")
     assert storage.play(1)[0] == {"alice"}
@@ -999,7 +1001,7 @@ def test_rows_deleted_by_others_during_downtime_count_as_ended(storage, is_anoth
 
 
 def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
-    table, (one, two) = storage.child.tables.location, storage.process.database_set.databases
+    table, (one, two) = storage.context.tables.location, storage.process.database_set.databases
     storage.execute("DROP TABLE sipherd_removed")  # it is created if missing
     write_shutdown_marker([one], 9, [])
     now = int(time.time())
@@ -1021,26 +1023,26 @@ def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
 
 
 def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
-    child, reloaded = storage.child, copy(storage.child)
+    context, reloaded = storage.context, copy(storage.context)
     added = {"routes": GatewaySetSettings(table="dispatcher")}
-    reloaded.config = child.config.model_copy(update={"gateways": added})
-    assert child.prepare_reload(reloaded) is None
+    reloaded.config = context.config.model_copy(update={"gateways": added})
+    assert context.prepare_reload(reloaded) is None
     storage.advance(), storage.process.gateway_loader._thread.join()
-    commit, child.config = child.prepare_reload(reloaded), reloaded.config
+    commit, context.config = context.prepare_reload(reloaded), reloaded.config
     commit(), storage.advance(), storage.process.gateway_loader._thread.join()
-    assert child.tables.gateways.snapshot_generation == 1, "loaded only once"
+    assert context.tables.gateways.snapshot_generation == 1, "loaded only once"
     storage.query(QueryKind.GATEWAYS), storage.process.gateway_loader._thread.join()
-    assert child.tables.gateways.snapshot_generation == 2
+    assert context.tables.gateways.snapshot_generation == 2
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
 def test_reload_applies_to_registrar_in_sql_only_mode(storage):
-    child, source, granted = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr, []
+    context, source, granted = storage.context, Address.parse(b"127.0.0.1", 5070).sockaddr, []
     for user, longest in (("alice", 7_200), ("bob", 90)):
         settings = {"min_expires": 60, "default_expires": 90, "max_expires": longest}
         registrar = RegistrarSettings.model_validate(settings)
-        child.config = child.config.model_copy(update={"registrar": registrar})
-        child.prepare_reload(child)()
+        context.config = context.config.model_copy(update={"registrar": registrar})
+        context.prepare_reload(context)()
         request = build_register(user, 5071, domain="example.com")
         ((_, _, headers),) = storage.query(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         granted.append(int(headers.partition(b"expires=")[2].split()[0]))
@@ -1084,7 +1086,7 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
     assert storage.play(9)[0] == {"alice"}, "expired rows are looked for every ten seconds"
     storage.play(11)
     assert storage.users() == set()
-    events = storage.child.tables.events
+    events = storage.context.tables.events
     kinds = []
     while body := events.peek():
         kinds.append(HistoryEvent.decode(body).kind)
@@ -1095,10 +1097,10 @@ def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_dialog_created_by_opensips_is_adopted(storage):
-    child, now = storage.child, int(time.time())
+    context, now = storage.context, int(time.time())
     storage.put(opensips_row(1, 5060))
     storage.play()
-    ((key, payload),) = child.tables.dialogs.scan(0, 9)[0]
+    ((key, payload),) = context.tables.dialogs.scan(0, 9)[0]
     call = decode_call(key, payload)
     assert (call.call_id, call.node, call.owner_node) == (b"theirs-1", 7, 7)
     assert (
@@ -1106,18 +1108,20 @@ def test_dialog_created_by_opensips_is_adopted(storage):
         < call.version
         <= record_version_for_time(int(time.time()) + 1)
     )
-    assert child.tables.profiles.counts_by_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
+    assert context.tables.profiles.counts_by_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
 
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
     """OpenSIPS sometimes empties `vars`."""
     storage.call(), storage.play(1)
-    table = storage.child.tables.dialogs
+    table = storage.context.tables.dialogs
     (before,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     storage.execute("UPDATE dialog SET vars = NULL, timeout = timeout + 7")
     storage.put(opensips_row(2, 5060, to_tag=""))
-    storage.child.tables.process_table.claim_row(0, os.getpid(), "supervisor", int(time.time()) + 5)
+    storage.context.tables.process_table.claim_row(
+        0, os.getpid(), "supervisor", int(time.time()) + 5
+    )
     storage.end(), storage.begin(), storage.play(1)
     (after,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
@@ -1130,7 +1134,7 @@ def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
-    tracker, table, encode = storage.call(), storage.child.tables.dialogs, dialog_mirror.encode
+    tracker, table, encode = storage.call(), storage.context.tables.dialogs, dialog_mirror.encode
     storage.play(1)
     (call,) = (decode_call(*row) for row in table.scan(0, 99)[0])
     call.version += 1  # by another node
@@ -1161,7 +1165,7 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     """Only dialogs that the local table cannot know to have ended are restored."""
     monkeypatch.setattr(Config, "is_content_replicated", lambda *_: is_shared)
     storage.end(), storage.begin()
-    child, now, up = storage.child, int(time.time()), DialogState.CONFIRMED_NA
+    context, now, up = storage.context, int(time.time()), DialogState.CONFIRMED_NA
     for number, (name, node, started_at, written) in enumerate(CALLS):
         record = DialogRecord(dialog_key(name.encode(), b"a"), node, 1, number, state=up)
         record.owner_node, record.version = node, record_version_for_time(now + written)
@@ -1170,9 +1174,11 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
         record.flags = FLAG_OPTIONS_PING_CALLER
         record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_at_ms=1)]
         storage.put(dialog_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
-    child.config = with_setting(child.config, "dialog", "options_ping_interval", 41)  # by a reload
+    context.config = with_setting(
+        context.config, "dialog", "options_ping_interval", 41
+    )  # by a reload
     storage.play()
-    calls = [decode_call(*row) for row in child.tables.dialogs.scan(0, 9)[0]]
+    calls = [decode_call(*row) for row in context.tables.dialogs.scan(0, 9)[0]]
     owners = {b"ours": 7, b"theirs": 9} if is_shared else {b"ours": 7}
     assert {each.call_id: each.owner_node for each in calls} == owners
     (call,) = (each for each in calls if each.call_id == b"ours")
@@ -1180,14 +1186,14 @@ def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
     assert call.state == call.callees[0].state == DialogState.CONFIRMED, (
         "restored as confirmed, because the row may predate the ACK"
     )
-    assert child.tables.profiles.counts_by_prefix(b"", now) == [
+    assert context.tables.profiles.counts_by_prefix(b"", now) == [
         (b"caller\0alice", 1 + is_shared, 0)
     ]
     assert storage.users("dialog", "callid") == {"ours", "theirs", "by a wrong clock"}
     assert 99 not in storage.users("dialog", "dlg_id")
 
 
-def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path, tokyo):
+def test_each_node_writes_its_cdrs_to_database_once(context, log, lines, tmp_path, tokyo):
     """The nodes share the tables, use local time, and may be restarted any number of times."""
     seconds = {"first": 60.001, "second": 60.0, "third": 60.999, "fourth": 0.0}
     url = f"sqlite:///{tmp_path}/records.db"
@@ -1204,7 +1210,7 @@ def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path,
     }
 
     def follow(node: int, *calls: str) -> None:
-        file, node_child = tmp_path / f"{node}.jsonl", copy(child)
+        file, node_child = tmp_path / f"{node}.jsonl", copy(context)
         with file.open("ab") as opened:
             for call in calls:
                 own = {"did": call, "call_id": call, "duration": seconds.get(call, 0.0)}
@@ -1234,7 +1240,7 @@ def records(storage: Storage, tmp_path: Path) -> Path:
     """Return the CDR file whose lines are copied into the databases."""
     file = tmp_path / "calls.jsonl"
     for setting in (("cdr_file", file), ("cdr_tables", True)):
-        storage.child.config = with_setting(storage.child.config, "dialog", *setting)
+        storage.context.config = with_setting(storage.context.config, "dialog", *setting)
     storage.end(), storage.begin()
     return file
 
@@ -1285,7 +1291,7 @@ def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
     records.rename(records.with_suffix(".old"))
     end_call(records, 3), end_call(records, 6), storage.advance(1)  # another file of the same size
     assert written() == [set(), {*"1236"}]
-    storage.child.config = with_setting(storage.child.config, "dialog", "cdr_tables", False)
+    storage.context.config = with_setting(storage.context.config, "dialog", "cdr_tables", False)
     storage.end(), storage.begin(), storage.advance(1)
     assert written()[0] == set()
 
@@ -1423,7 +1429,7 @@ def test_register_response_reflects_database_result(storage, lines):
         (part,) = storage.query_parts(QueryKind.REGISTER, request, source, b"127.0.0.1:5060")
         return part.status, [row[0] for row in part.rows]
 
-    storage.child.tables.access_tables.row_lists.publish_rows(
+    storage.context.tables.access_tables.row_lists.publish_rows(
         DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
     )
     assert (
@@ -1438,7 +1444,7 @@ def test_register_response_reflects_database_result(storage, lines):
     assert register_result("carol") == (QueryStatus.ANSWERED, [b"500"])
     storage.reject_rows("Büro", "user_agent")  # as if the database supported only ASCII
     assert register_result("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
-    assert storage.child.tables.process_table.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
+    assert storage.context.tables.process_table.counter_total(ids.STORAGE_ROWS_REFUSED) == 1
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.play(11)  # expired rows cannot be deleted either
     assert register_result("bob", 2) == (QueryStatus.FAILED, [])
@@ -1461,7 +1467,7 @@ def test_register_response_reflects_database_result(storage, lines):
 def test_sync_command_compares_all_bindings(storage):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
-    table = storage.child.tables.location
+    table = storage.context.tables.location
     table.commit(b"a@example.com", table.read_with_commit_stamp(b"a@example.com")[1], None, 0, 0)
     storage.execute("DELETE FROM location WHERE username = 'b'")
     flushes = storage.status["flushes"]
@@ -1472,13 +1478,13 @@ def test_sync_command_compares_all_bindings(storage):
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_commands_load_dialogs_or_replace_all_rows(storage):
-    child = storage.child
+    context = storage.context
     storage.play()
     storage.put(opensips_row(1, 5060))
     storage.play(1)
-    assert child.tables.dialogs.count == 0, "not loaded without a command"
+    assert context.tables.dialogs.count == 0, "not loaded without a command"
     storage.query(QueryKind.SYNC_DIALOGS)
-    assert child.tables.dialogs.count == 1
+    assert context.tables.dialogs.count == 1
     storage.put(opensips_row(2, 5060, state=99))
     storage.query(QueryKind.SYNC_DIALOGS)
     assert storage.users("dialog", "callid") == {"theirs-1", "theirs-2"}
@@ -1492,7 +1498,7 @@ def test_commands_load_dialogs_or_replace_all_rows(storage):
 @pytest.mark.parametrize("settings", [{"calls": "delayed"}])
 def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
     storage.put(opensips_row(1, 5060)), storage.play()
-    table = storage.child.tables.dialogs
+    table = storage.context.tables.dialogs
     ((key, _),) = table.scan(0, 9)[0]
     assert table.commit(key, table.read_with_commit_stamp(key)[1], None, 0, 0)
     storage.query(QueryKind.SYNC_DIALOGS)
@@ -1502,8 +1508,8 @@ def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
 def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines):
     storage.play()
     storage.register("a"), storage.register("b"), storage.play(1)
-    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql_pool
-    writers = [PolicySqlSession(url, storage.child.log, is_read_only=False) for url in urls]
+    urls, queries = storage.context.config.storage.urls, storage.process.policy_sql_pool
+    writers = [PolicySqlSession(url, storage.context.log, is_read_only=False) for url in urls]
 
     def change(statement: str, seconds: float = 60.0) -> tuple[int, list[FieldValues]]:
         job = PolicySqlJob(StorageQuery(QueryKind.CHANGE, 0, 0, []), statement, {}, 0.0)
@@ -1523,7 +1529,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     assert change("DELETE FROM location") == (QueryStatus.ANSWERED, [[b"count"], [b"2"]])
     storage.query(QueryKind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
     assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
-    readers = [PolicySqlSession(url, storage.child.log, is_read_only=True) for url in urls]
+    readers = [PolicySqlSession(url, storage.context.log, is_read_only=True) for url in urls]
     job = PolicySqlJob(
         StorageQuery(QueryKind.QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0
     )
@@ -1531,10 +1537,8 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     queries.databases[0].breaker.is_enabled = True
     readers[0].database.breaker.record_failure(inf)
     assert queries.run_queries(readers, [job], 60.0)[0][1][1:] == [[b"b"]], "the first is down"
-    assert queries.run_queries(readers, [job._replace(statement="SELECT x")], 60.0)[0] == (
-        QueryStatus.FAILED,
-        [],
-    )
+    invalid = job._replace(statement="SELECT x")
+    assert queries.run_queries(readers, [invalid], 60.0)[0] == (QueryStatus.FAILED, [])
     unknown = job._replace(statement="SELECT :name", parameters={"name": "\ud800"})
     assert queries.run_queries(readers, [unknown], 60.0)[0] == (QueryStatus.ANSWERED, []), (
         "no row can match an unencodable string"
@@ -1565,7 +1569,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
 def test_stripe_notification_covers_current_and_deleted_records(storage):
     storage.play()
     storage.register("a"), storage.play(1)
-    table, ring = storage.child.tables.location, storage.child.tables.changes
+    table, ring = storage.context.tables.location, storage.context.tables.changes
     names = (f"b{number}" for number in range(10_000))
     first = next(
         n for n in names if not table.hash_key(f"{n}@example.com".encode()) & table.lock_stripe_mask
@@ -1612,7 +1616,7 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     """For dialogs, one database is enough."""
     storage.play()
     stores, now, results = storage.process.database_set, int(time.time()), []
-    longest = storage.child.config.max_registration_seconds
+    longest = storage.context.config.max_registration_seconds
     for number, store in enumerate(stores.mirrored_databases):
         for mirror in store.mirrors:
             mirror.last_fully_written_at = now - 500 * number
@@ -1634,7 +1638,7 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
         [record_version_for_time(now - 500 - UNCOMMITTED_CHANGE_MARGIN_S), cutoff],
         [record_version_for_time(now), cutoff],
     ]
-    longest = storage.child.config.dialog.default_timeout
+    longest = storage.context.config.dialog.default_timeout
     assert stores.tombstone_purge_version_by_table(now + longest)[
         str(DIALOGS)
     ] == record_version_for_time(now)
@@ -1642,7 +1646,7 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
 
 def test_status_shows_state_of_each_database(storage):
     storage.play()
-    urls = storage.child.config.storage.urls
+    urls = storage.context.config.storage.urls
     storage.execute("ALTER TABLE location RENAME TO gone")
     storage.register("a"), storage.play(1)
     assert storage.play(1) == [set(), {"a"}]
@@ -1694,18 +1698,22 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     storage, monkeypatch, end, leaves, marked_nodes
 ):
     """The marker means that rows missing later were removed; it is omitted if a worker remains."""
-    child, watched, slept = storage.child, [], []
-    child.stop_fd, child.supervisor_liveness_fd = range(90, 92)
+    context, watched, slept = storage.context, [], []
+    context.stop_fd, context.supervisor_liveness_fd = range(90, 92)
 
     def sleep(milliseconds: float) -> list[tuple[int, int]]:
-        slept.append((milliseconds, child.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER)))
-        assert {child.stop_fd, child.supervisor_liveness_fd, storage.process.wake_fd} == {*watched}
-        return [(getattr(child, end), select.POLLIN)] if milliseconds else []
+        slept.append(
+            (milliseconds, context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER))
+        )
+        assert {context.stop_fd, context.supervisor_liveness_fd, storage.process.wake_fd} == {
+            *watched
+        }
+        return [(getattr(context, end), select.POLLIN)] if milliseconds else []
 
     def last_step(*_: object) -> None:  # last action of the worker being waited for
         storage.register("a")
         if leaves:
-            child.tables.process_table.release_row(3)
+            context.tables.process_table.release_row(3)
 
     storage.register("before")
     # so that work remains after one batch
@@ -1717,22 +1725,22 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     assert storage.process.serve() == 0
     assert slept == [
         (0, False),
-        (1_000 * MAX_IDLE_SLEEP_S, child.config.storage.mode == WRITE_THROUGH),
+        (1_000 * MAX_IDLE_SLEEP_S, context.config.storage.mode == WRITE_THROUGH),
     ]
     phones = {"before", "a"}
-    second = phones if child.config.storage.policy == "parallel" else set()
+    second = phones if context.config.storage.policy == "parallel" else set()
     assert [storage.users(database=number) for number in (0, 1)] == [phones, second]
     assert [
         storage.users("sipherd_removed", "id", database=number) for number in (0, 1)
     ] == marked_nodes
-    assert (last_shutdown(child.tables.location)[0] > 0) == leaves
+    assert (last_shutdown(context.tables.location)[0] > 0) == leaves
 
 
 def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
-    child, done, tables = storage.child, [], storage.child.tables
+    context, done, tables = storage.context, [], storage.context.tables
     storage.play()
     eventfd = storage.process.wake_fd = os.eventfd(1, os.EFD_NONBLOCK)
-    events = iter(([(eventfd, select.POLLIN)], [(child.stop_fd, select.POLLIN)]))
+    events = iter(([(eventfd, select.POLLIN)], [(context.stop_fd, select.POLLIN)]))
 
     def sleep(_: float) -> list[tuple[int, int]]:
         done.append("sleep")
@@ -1742,7 +1750,7 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
     monkeypatch.setattr(
         select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
     )
-    child.change_ring_reader_waker = SimpleNamespace(wake=lambda: done.append("wake"))
+    context.change_ring_reader_waker = SimpleNamespace(wake=lambda: done.append("wake"))
     tables.process_table.release_row(3)  # the last worker
     assert storage.process.serve() == 0
     assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
@@ -1760,10 +1768,10 @@ def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
 def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     storage.play()
     assert storage.process._arm_wakeups_before_sleep()
-    assert storage.child.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER) == is_woken
+    assert storage.context.tables.changes.is_reader_sleeping(STORAGE_CHANGE_READER) == is_woken
     storage.register("a")
     assert storage.process._arm_wakeups_before_sleep() != is_woken
-    storage.child.tables.storage_queries.push(0, b"", 0, b"no query")
+    storage.context.tables.storage_queries.push(0, b"", 0, b"no query")
     assert not storage.process._arm_wakeups_before_sleep()
     storage.play()
 
@@ -1780,12 +1788,12 @@ def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
 )
 def test_newly_stored_table_is_not_treated_as_deleted(storage, changed):
     """The database held everything that it was configured to hold."""
-    child = storage.child
+    context = storage.context
     storage.play()
     storage.register("a"), storage.call(1), storage.play(1)
-    child.tables.process_table.release_row(3)  # the last worker
+    context.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down(), storage.end()
-    child.config = with_setting(child.config, *changed)
+    context.config = with_setting(context.config, *changed)
     storage.begin()
     assert storage.play(1)[0] == {"a"}
     assert storage.users("dialog", "callid") == {"call-1"}
@@ -1795,23 +1803,23 @@ def test_newly_stored_table_is_not_treated_as_deleted(storage, changed):
 def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
     """The previous holder of the address has written rows. Cluster peers replicate them instead."""
     storage.play()
-    child, arrivals, results = storage.child, storage.process.virtual_ip_takeover_watcher, []
+    context, arrivals, results = storage.context, storage.process.virtual_ip_takeover_watcher, []
     phone = "VALUES (?, 'example.com', 'sip:a@b', ?, '2026-01-01 00:00:00')"
     insert = f"INSERT INTO location (username, domain, contact, expires, last_modified) {phone}"
     listen = Config.model_validate({"listen": {"udp": ["127.0.0.1:5060", "127.0.0.2:5060"]}}).listen
-    child.config = child.config.model_copy(update={"listen": listen})
+    context.config = context.config.model_copy(update={"listen": listen})
     for number, absent_ip in enumerate(("", "127.0.0.2", "", "")):
         storage.execute(insert, f"u{number}", int(time.time()) + 600, database=number % 2)
         arrivals._address_watcher.table.has_address = lambda address, absent_ip=absent_ip: (
             str(address) != absent_ip
         )
         storage.play(1)
-        results.append(child.tables.location.count)
+        results.append(context.tables.location.count)
     assert results == [0, 0, 3, 3]
     assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
     monkeypatch.setattr(Config, "is_content_replicated", lambda *_: True)
     assert (
-        process.VirtualIpTakeoverWatcher(child, storage.process.database_set)._address_watcher
+        process.VirtualIpTakeoverWatcher(context, storage.process.database_set)._address_watcher
         is None
     )
 
@@ -1821,15 +1829,15 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.play()
     for number in (0, 1):
         storage.query(QueryKind.SET_DATABASE, number, 0, 0)
-    storage.child.tables.process_table.release_row(3)  # the last worker
+    storage.context.tables.process_table.release_row(3)  # the last worker
     storage.process.shut_down()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
     monkeypatch.setattr(process, "MAX_TABLE_CHANGES_PER_TICK", 1)
-    storage.child.tables.storage_queries.push(0, b"", 0, b"a last query")
+    storage.context.tables.storage_queries.push(0, b"", 0, b"a last query")
     storage.process.shut_down()
     (logged,) = (line for line in lines if "changes not written" in line)
-    assert ("records=3" in logged, storage.child.tables.storage_queries.is_empty) == (True, True)
-    assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], (
+    assert ("records=3" in logged, storage.context.tables.storage_queries.is_empty) == (True, True)
+    assert not [*storage.context.config.node.runtime_dir.glob("*.db-wal")], (
         "the database files are closed"
     )
 
@@ -1844,7 +1852,7 @@ def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
 def test_expiry_event_has_domain_of_its_user(storage):
-    source, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
+    source, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.context.tables.events
     for port, domain in enumerate(("example.com", "b.example"), 5071):
         storage.query(
             QueryKind.REGISTER,

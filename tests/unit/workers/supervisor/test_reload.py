@@ -45,23 +45,25 @@ from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, run_validation
 
 
-def test_supervisor_applies_new_revision(child):
+def test_supervisor_applies_new_revision(context):
     """Configured pipes are declared, and all processes use the new log level."""
-    resources: Any = SimpleNamespace(config=child.config, tables=child.tables, log_output=child)
+    resources: Any = SimpleNamespace(
+        config=context.config, tables=context.tables, log_output=context
+    )
     settings = {"log": {"level": "error"}, "ratelimit": {"pipes": [{"name": "new", "limit": 3}]}}
     SupervisorResources.apply_revision(
         resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
-    assert [pipe[0] for pipe in list_pipes(child.tables.pipes, 1_000)] == [b"new"]
-    assert (child.log_levels.get_level(5), resources.policy_bytecode) == (
+    assert [pipe[0] for pipe in list_pipes(context.tables.pipes, 1_000)] == [b"new"]
+    assert (context.log_levels.get_level(5), resources.policy_bytecode) == (
         LEVEL_NUMBER_BY_NAME["error"],
         NEW_CODE,
     )
-    child.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"])
+    context.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"])
     SupervisorResources.apply_revision(
         resources, ConfigRevision(Config.model_validate(settings), NEW_CODE)
     )
-    assert child.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], (
+    assert context.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"], (
         "the level set by a command is kept"
     )
 

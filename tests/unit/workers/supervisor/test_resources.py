@@ -104,20 +104,11 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
     slot, output = family.slots[2], resources.log_output
     slot.was_ever_ready, slot.heartbeat_at = True, 77.0
     ready = os.dup(resources.readiness_pipe[0])
-    child = resources.init_forked_child(slot, family.slots, family.generations)
-    assert (
-        child.index,
-        child.is_first_process_of_role,
-        child.process_row,
-        child.predecessor_last_heartbeat_at,
-    ) == (
-        1,
-        False,
-        slot.row,
-        77.0,
-    )
-    assert (child.role, child.log_levels) == ("udp worker", output.log_levels)
-    assert (child.sockets, child.next_worker_sockets) == ([group.fds[1:2]], [group.fds[2:]])
+    context = resources.init_forked_child(slot, family.slots, family.generations)
+    assert (context.index, context.is_first_process_of_role) == (1, False)
+    assert (context.process_row, context.predecessor_last_heartbeat_at) == (slot.row, 77.0)
+    assert (context.role, context.log_levels) == ("udp worker", output.log_levels)
+    assert (context.sockets, context.next_worker_sockets) == ([group.fds[1:2]], [group.fds[2:]])
     assert [is_open(child_slot.stop_fd) for child_slot in family.slots] == [
         False,
         False,
@@ -129,9 +120,9 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
         map(is_open, (resources.liveness_pipe[1], resources.readiness_pipe[0], output.pipe.reader))
     )
     assert [listener.fd for listener in resources.stream_tables.listeners] == [-1]
-    assert (child.config, child.tables is resources.tables) == (resources.config, True)
+    assert (context.config, context.tables is resources.tables) == (resources.config, True)
     assert is_same_policy_bytecode(
-        child.policy_bytecode, compile_script(resources.config.routing.script)
+        context.policy_bytecode, compile_script(resources.config.routing.script)
     )
     shared = (
         "lookups_mailbox clusterer_mailbox stream_tables inbox_eventfds change_reader_eventfds "
@@ -139,15 +130,15 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(resources, se
         "config_reload_state"
     )
     assert [
-        name for name in shared.split() if getattr(child, name) != getattr(resources, name)
+        name for name in shared.split() if getattr(context, name) != getattr(resources, name)
     ] == []
-    assert (child.stop_fd, child.supervisor_liveness_fd) == (
+    assert (context.stop_fd, context.supervisor_liveness_fd) == (
         slot.stop_fd,
         resources.liveness_pipe[0],
     )
-    child.log.error("nobody reads this")
+    context.log.error("nobody reads this")
     assert resources.tables.process_table.counters(slot.row).get(LOG_LINES_DROPPED) == 1
-    child.heartbeat()
+    context.heartbeat()
     assert os.read(ready, 9) == os.getpid().to_bytes(4, "little")
     assert setup_calls == [
         ("set_process_title", "udp worker 2", resources.config.path),
@@ -171,8 +162,8 @@ def test_streams_process_keeps_its_listeners_and_no_udp_socket(resources, setup_
     assert not any(
         map(os.get_inheritable, (*events, *resources.liveness_pipe, *resources.readiness_pipe))
     )
-    child = resources.init_forked_child(family.slots[0], family.slots, family.generations)
-    assert (child.sockets, is_open(child.stream_tables.listeners[0].fd)) == ([], True)
+    context = resources.init_forked_child(family.slots[0], family.slots, family.generations)
+    assert (context.sockets, is_open(context.stream_tables.listeners[0].fd)) == ([], True)
     assert not any(is_open(fd) for group in resources.socket_groups.values() for fd in group.fds)
 
 
@@ -198,15 +189,22 @@ def test_later_generation_worker_uses_its_number_and_own_addresses(resources, se
         (resources.socket_groups[endpoint].fds for endpoint in endpoints),
         77.0,
     )
-    child = resources.init_forked_child(slots[0], slots, [old, new])
-    assert (child.index, child.is_first_process_of_role, child.predecessor_last_heartbeat_at) == (
+    context = resources.init_forked_child(slots[0], slots, [old, new])
+    assert (
+        context.index,
+        context.is_first_process_of_role,
+        context.predecessor_last_heartbeat_at,
+    ) == (
         3,
         True,
         0.0,
     )
-    assert (child.sockets, child.next_worker_sockets) == ([one[:1], two[:1]], [one[1:], two[1:]])
-    assert [listener.hostport.decode() for listener in child.listeners] == [*map(str, endpoints)]
-    assert child.listener_ids_by_draining_worker == dict.fromkeys(range(3), (-1, -1))
+    assert (context.sockets, context.next_worker_sockets) == (
+        [one[:1], two[:1]],
+        [one[1:], two[1:]],
+    )
+    assert [listener.hostport.decode() for listener in context.listeners] == [*map(str, endpoints)]
+    assert context.listener_ids_by_draining_worker == dict.fromkeys(range(3), (-1, -1))
     for row, role in ((0, "supervisor"), (slots[0].row, "udp worker 4")):
         process = resources.tables.process_table.read_row(row)
         assert (process.pid, process.role, process.version) == (os.getpid(), role, VERSION)
@@ -337,18 +335,14 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     resources.live_upgrade_history.resolved_command = (
         resources.live_upgrade_history.command.model_copy(update={"path": "/opt/1"})
     )
-    (
-        resources.config_reload_state.propose_new_config(),
-        resources.config_reload_state.commit_or_abort_reload(should_commit=True),
-    )
+    resources.config_reload_state.propose_new_config()
+    resources.config_reload_state.commit_or_abort_reload(should_commit=True)
     resources.config_reload_state.set_active_revision(family.slots[1].row, 1)
     resources.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
     resources.lookups_mailbox.put(b"a query"), resources.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(resources, family, is_reload_pending=False)
-    assert (state.command, state.rollback_target.command) == (
-        resources.live_upgrade_history.command,
-        resources.live_upgrade_history.resolved_command,
-    )
+    assert state.command == resources.live_upgrade_history.command
+    assert state.rollback_target.command == resources.live_upgrade_history.resolved_command
     state = state.model_copy(update={"log_backlog": '"\xc3\xa4 waits"\n'})
     del state.files["trace-off.state"]  # as handed over by a version without this file
     adopted = adopt_inherited_resources(
@@ -364,15 +358,11 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     resources.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
     assert adopted.log_output.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"]
     assert adopted.log_output.pipe.fds == resources.log_output.pipe.fds
-    assert (state.settings, state.counters) == (
-        restart_only_settings(resources.config),
-        COUNTER_NAMES[:163],
-    )
+    assert state.settings == restart_only_settings(resources.config)
+    assert state.counters == COUNTER_NAMES[:163]
     assert [getattr(adopted, name) for name in same] == [getattr(resources, name) for name in same]
-    assert (adopted.lookups_mailbox.pop_messages(9), adopted.clusterer_mailbox.pop_messages(9)) == (
-        [b"a query"],
-        [b"an order"],
-    )
+    assert adopted.lookups_mailbox.pop_messages(9) == [b"a query"]
+    assert adopted.clusterer_mailbox.pop_messages(9) == [b"an order"]
     assert (
         adopted.stream_tables.listener_descriptors()
         == resources.stream_tables.listener_descriptors()

@@ -190,7 +190,7 @@ def test_kernel_steers_datagram_to_owner_of_call_id(group):
         member.close()
 
 
-CALL_ID_LOOKALIKES = (
+LOOKALIKES = (
     'From: "Caller" <sip:a@b>',
     "Call-Info: <http://a/b>",
     "Session-ID: ab5",
@@ -206,7 +206,7 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for at in range(4 * 8 * 6):  # each header at all eight alignments, and for several workers
-            name = f"{CALL_ID_LOOKALIKES[at % 4]}\r\nCall-ID: "
+            name = f"{LOOKALIKES[at % 4]}\r\nCall-ID: "
             client.sendto(
                 sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8),
                 ("127.0.0.1", group.endpoint.port),
@@ -217,7 +217,7 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
             (0, "Call-ID: "),
             (
                 393,
-                f"{CALL_ID_LOOKALIKES[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: ",
+                f"{LOOKALIKES[1]}{'a' * (reach.max_bytes_after_false_match - 48)}\r\nCall-ID: ",
             ),
         )
         for number, (less, name) in product(range(9), far):  # at the limit of the search range

@@ -48,14 +48,14 @@ def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
 
 
 @pytest.mark.parametrize(("module", "section"), [(streams, "streams"), (udp, "workers")])
-def test_memory_limit_follows_section_setting(child, module, section):
-    child.config = with_setting(child.config, section, "memory_mb", 2_500)
+def test_memory_limit_follows_section_setting(context, module, section):
+    context.config = with_setting(context.config, section, "memory_mb", 2_500)
 
     def action() -> None:
-        child.tables = child.stream_tables = None  # makes run() fail right after its setup
+        context.tables = context.stream_tables = None  # makes run() fail right after its setup
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, 512))
         with suppress(Exception):
-            module.run(child)
+            module.run(context)
 
     with forked_process(action) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA)[0] == 2_500 << 20

@@ -62,9 +62,9 @@ def test_change_in_any_table_wakes_sleeping_readers():
     assert not is_readable(eventfds[1])
 
 
-def test_table_is_skipped_until_it_changes_or_a_record_is_due(child):
-    table = child.tables.location
-    rest = ExpirySweepSchedule(child, table)
+def test_table_is_skipped_until_it_changes_or_a_record_is_due(context):
+    table = context.tables.location
+    rest = ExpirySweepSchedule(context, table)
     assert rest.is_sweep_needed(NOW)
     assert not rest.is_sweep_needed(NOW)
     binding = Binding(b"sip:a@192.0.2.1")
@@ -76,7 +76,7 @@ def test_table_is_skipped_until_it_changes_or_a_record_is_due(child):
     assert rest.is_sweep_needed(NOW + 61)
 
 
-def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
+def test_wakeup_causes_one_iteration_which_wakes_change_readers(context):
     def iteration(now: float, wall_ms: int) -> int:
         iterations.append(now)
         if len(iterations) == 1:
@@ -84,26 +84,26 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
             ring.append_change(6, b"key"), signal_eventfd(wakeup_fd)
         elif len(iterations) == 3:
             # a pending wakeup does not delay the exit
-            signal_eventfd(child.supervisor_liveness_fd), signal_eventfd(wakeup_fd)
+            signal_eventfd(context.supervisor_liveness_fd), signal_eventfd(wakeup_fd)
         return 20
 
-    iterations, ring = [], child.tables.changes
-    child.stop_fd, child.supervisor_liveness_fd, wakeup_fd, reader = fds = [
+    iterations, ring = [], context.tables.changes
+    context.stop_fd, context.supervisor_liveness_fd, wakeup_fd, reader = fds = [
         os.eventfd(0) for _ in range(4)
     ]
-    child.change_ring_reader_waker.eventfds.append(reader)
-    assert run_periodic_loop(child, iteration, wakeup_fd) == 0
+    context.change_ring_reader_waker.eventfds.append(reader)
+    assert run_periodic_loop(context, iteration, wakeup_fd) == 0
     assert (len(iterations), iterations[2] - iterations[1] > 0.015) == (3, True)
-    assert (child.is_ready, is_readable(reader)) == (True, True)
+    assert (context.is_ready, is_readable(reader)) == (True, True)
     for fd in fds:
         os.close(fd)
 
 
 @pytest.mark.parametrize("has_complete_feed", [True, False])
-def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_complete_feed, monkeypatch):
+def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(context, has_complete_feed, monkeypatch):
     def iteration(now: float, wall_ms: int) -> int:
         if iterations:
-            signal_eventfd(child.stop_fd)
+            signal_eventfd(context.stop_fd)
         elif has_complete_feed:
             signal_eventfd(wakeup_fd)
         iterations.append(now)
@@ -111,8 +111,10 @@ def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_complete_feed,
 
     iterations = []
     monkeypatch.setattr(ChildProcessContext, "max_sleep_s", 3_600 if has_complete_feed else 0.03)
-    child.stop_fd, child.supervisor_liveness_fd, wakeup_fd = fds = [os.eventfd(0) for _ in range(3)]
-    assert (run_periodic_loop(child, iteration, wakeup_fd), len(iterations)) == (0, 2)
+    context.stop_fd, context.supervisor_liveness_fd, wakeup_fd = fds = [
+        os.eventfd(0) for _ in range(3)
+    ]
+    assert (run_periodic_loop(context, iteration, wakeup_fd), len(iterations)) == (0, 2)
     assert has_complete_feed or iterations[1] - iterations[0] > 0.025
     for fd in fds:
         os.close(fd)

@@ -77,10 +77,10 @@ class EndedCalls:
         store.set_time(NOW * 1000)
         log = SimpleNamespace(is_level_enabled=lambda _: False, error=self.log)
         tables = SimpleNamespace(process_table=self.slots)
-        child: Any = SimpleNamespace(
+        context: Any = SimpleNamespace(
             tables=tables, process_row=0, log=log, heartbeat_and_yield=lambda: None
         )
-        return DialogExpirySweep(child, DialogTracker(store), CdrFile(self.path))
+        return DialogExpirySweep(context, DialogTracker(store), CdrFile(self.path))
 
     def log(self, event: str, **_: object) -> None:
         self.errors.append(event)

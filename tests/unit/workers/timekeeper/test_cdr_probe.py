@@ -29,17 +29,17 @@ def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypa
     assert predict_write_error(path) == errno.ENOSPC
 
 
-def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(child):
+def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(context):
     probe, counters = (
-        CdrFileHealthCheck(child),
-        child.tables.process_table.counters(child.process_row),
+        CdrFileHealthCheck(context),
+        context.tables.process_table.counters(context.process_row),
     )
     seen = []
     for now, counter in enumerate((None, CDR_FAILURES, None, CDR_WRITTEN, CDR_FAILURES)):
         if counter is not None:
             counters.add(counter)
         probe.tick(now)
-        seen.append(read_health_value(child.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY))
+        seen.append(read_health_value(context.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY))
     assert seen == [0, errno.EIO, errno.EIO, 0, errno.EIO]
     probe.tick(4 + UNHEALTHY_AFTER_WRITE_FAILURE_S)
-    assert read_health_value(child.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY) == 0
+    assert read_health_value(context.tables.periodic_task_runs, CDR_FILE_ERRNO_KEY) == 0

@@ -68,12 +68,12 @@ def config(tmp_path: Path) -> Config:
 class Node:
     """Timekeeper together with a worker's dialog tracker."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.child = child
-        tracker = create_dialog_tracker(child, HybridClock())
+    def __init__(self, context: ChildProcessContext) -> None:
+        self.context = context
+        tracker = create_dialog_tracker(context, HybridClock())
         self.tracker, self.table = tracker, tracker.store.table
         self.tracker.store.set_time(NOW * 1_000)
-        self.timekeeper = DialogMaintenance(child)
+        self.timekeeper = DialogMaintenance(context)
 
     def call(self, number: int = 1, tag: bytes = b"") -> Dialog:
         dialog = self.tracker.create(invite(number), b"s:1", tag=tag)
@@ -92,7 +92,7 @@ class Node:
 
     def worker_messages(self) -> list[bytes]:
         """Return the internal messages that the workers have received."""
-        tables = self.child.tables
+        tables = self.context.tables
         rows = [
             row
             for slot in tables.worker_table.active_slots()
@@ -102,8 +102,8 @@ class Node:
 
 
 @pytest.fixture
-def node(child: ChildProcessContext) -> Node:
-    return Node(child)
+def node(context: ChildProcessContext) -> Node:
+    return Node(context)
 
 
 def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
@@ -120,26 +120,26 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert dialog.set_variable(b"secret", b"4")
     assert dialog.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert [node.tick(seconds) for seconds in (4, 5)] == [2, 0]
-    written = (node.child.config.node.runtime_dir / "cdr").read_bytes().splitlines()
+    written = (node.context.config.node.runtime_dir / "cdr").read_bytes().splitlines()
     assert synced == [(sum(len(line) + 1 for line in written), 2)], (
         "CDRs are synced to disk before the dialogs are removed"
     )
     details = [build_cdr(call.record(), [b"price"]) for call in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
-    assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
+    assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 2
     (logged,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
     assert ("price" in logged, "secret" in logged, node.worker_messages()) == (True, False, [])
 
 
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
-    first, second, file = node.ended(), node.call(3), CdrFile(node.child.config.dialog.cdr_file)
+    first, second, file = node.ended(), node.call(3), CdrFile(node.context.config.dialog.cdr_file)
     assert second.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     assert file.append([format_cdr(first.key, first.encoded_record, ())])
     assert node.tick(5) == 0
     assert read_last_cdr_dialog_ids(file.path) == [
         call.record().unique_dialog_id for call in (first, second)
     ]
-    assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
+    assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
     adopted = replace(first.record(), dialog_id_number=OPENSIPS_DIALOG_ID_BIT | 7)
     line = format_cdr(adopted.key, encode(adopted), ())
@@ -152,25 +152,25 @@ def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monke
     monkeypatch.setattr("workers.timekeeper.webhook.DIALOGS_PER_SCAN_BATCH", 1)
     for number in range(90):
         assert node.call(number).end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
-    node.child.config = with_setting(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
-    history = EventHistoryWriter(node.child)
+    node.context.config = with_setting(node.context.config, "webhook", "url", "http://127.0.0.1:1/")
+    history = EventHistoryWriter(node.context)
     history.tick(0.0, NOW * 1_000)
-    DialogMaintenance(node.child, history).report_answered_calls(0.0, NOW * 1_000)
+    DialogMaintenance(node.context, history).report_answered_calls(0.0, NOW * 1_000)
     assert len(pauses) > 40
     pauses.clear()
     node.tracker.store.set_time((NOW + 5) * 1_000)
-    DialogExpirySweep(node.child, node.tracker, None).process_due_dialogs()
+    DialogExpirySweep(node.context, node.tracker, None).process_due_dialogs()
     assert (node.table.count, len(pauses)) == (0, 2)
 
 
 @pytest.mark.parametrize(("is_crowded", "tombstones"), [(False, [10, 1]), (True, [100, 100])])
 def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
-    child, pauses, is_crowded, tombstones, monkeypatch
+    context, pauses, is_crowded, tombstones, monkeypatch
 ):
     """While nothing changes, one batch runs per second."""
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    child.tables.cluster = SharedClusterState.create(None, 7)
-    node, done = Node(child), Counter()
+    context.tables.cluster = SharedClusterState.create(None, 7)
+    node, done = Node(context), Counter()
     node.call()
     node.timekeeper._expiry_sweep = SimpleNamespace(
         **dict.fromkeys(("tombstone_cursor", "profile_member_cursor"), 1),
@@ -197,17 +197,17 @@ def test_cdr_is_not_written_for_concurrently_changed_call(node):
     assert dialog.set_variable(b"price", b"3")
     lifetimes.on_sweep_done()
     assert node.table.count == 1
-    assert node.child.tables.process_table.counter_total(counters.CDR_WRITTEN) == 0
+    assert node.context.tables.process_table.counter_total(counters.CDR_WRITTEN) == 0
 
 
-def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, lines):
-    child.config = configured(tmp_path, cdr_file=tmp_path)
-    node = Node(child)
+def test_call_stays_ended_in_table_while_cdr_cannot_be_written(context, tmp_path, lines):
+    context.config = configured(tmp_path, cdr_file=tmp_path)
+    node = Node(context)
     dialog, failures = node.ended(), []
     assert node.call(3).end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     for seconds in (5, 9, 10):
         assert node.tick(seconds) == 2
-        failures.append(child.tables.process_table.counter_total(counters.CDR_FAILURES))
+        failures.append(context.tables.process_table.counter_total(counters.CDR_FAILURES))
     assert failures == [1, 1, 2]
     assert (
         f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2'
@@ -217,35 +217,37 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, 
     assert not dialog.is_live
 
 
-def test_ended_calls_are_logged_without_cdr_file(child, tmp_path, lines):
-    child.config = configured(tmp_path, cdr_file=None)
-    node = Node(child)
+def test_ended_calls_are_logged_without_cdr_file(context, tmp_path, lines):
+    context.config = configured(tmp_path, cdr_file=None)
+    node = Node(context)
     did = node.ended().record().unique_dialog_id
     assert node.tick(5) == 0
     assert [line for line in lines if "call ended" in line and did in line]
 
 
 @pytest.mark.parametrize("is_active", [True, False])
-def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, is_active):
-    page = child.tables.cluster = SharedClusterState.create(None, 7, ("east",))
+def test_active_node_adds_ended_calls_to_history_of_all_nodes(context, is_active):
+    page = context.tables.cluster = SharedClusterState.create(None, 7, ("east",))
     page.set_sharing_tag_state(b"east", 1, is_active)
-    child.clusterer_mailbox = Mailbox.open(4_096)
-    node, history = Node(child), EventHistoryWriter(child)
+    context.clusterer_mailbox = Mailbox.open(4_096)
+    node, history = Node(context), EventHistoryWriter(context)
     history.tick(0.0, NOW * 1_000)
-    node.timekeeper = DialogMaintenance(child, history)
+    node.timekeeper = DialogMaintenance(context, history)
     missed = node.tracker.create(invite(3), b"s:1", tag=b"east")
     assert missed.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
     assert node.call(5, tag=b"east").is_live
     node.tick(5), node.tick(60)  # by then the live call's timer is due
-    results = [CommandRegistry(child).call("history", [call.decode()])["events"] for call in calls]
+    results = [
+        CommandRegistry(context).call("history", [call.decode()])["events"] for call in calls
+    ]
     assert ["talked for" in events[0]["event"] for events in results if events] == [
         True,
         False,
     ] * is_active
     history_events = [
         HistoryEvent.decode(body)
-        for message in child.clusterer_mailbox.pop_messages(9)
+        for message in context.clusterer_mailbox.pop_messages(9)
         for body in (
             split_events(message[1:])
             if message[0] == InternalMessage.HISTORY_EVENTS
@@ -278,7 +280,7 @@ def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, timeout_
 
 def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
     """The leaks are locks and newly allocated slots."""
-    tables = node.child.tables
+    tables = node.context.tables
     tables.script_tables = {"a": ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)}
     written = (tables.location, tables.dialogs, tables.script_tables["a"])
     for table in written:
@@ -286,7 +288,7 @@ def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
             run(lambda table=table: [table.lock_stripe(3), table.slabs.allocate_slot(200, 3, 0)])
             == 0
         )
-    node.tick(1), TableSweeper(node.child).tick(1.0, NOW)
+    node.tick(1), TableSweeper(node.context).tick(1.0, NOW)
     assert [(table.recovered_slot_count, table.recovered_lock_count) for table in written] == [
         (1, 1)
     ] * 3
@@ -298,21 +300,21 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
     ringing = node.tracker.create(invite(3), b"s:1")
     ringing.on_provisional(response(180, number=3), b"s:2", b"192.0.2.2:5060")
     node.call(1)
-    put(node.child, b"alice@x", NOW + 60, NOW + 90)
-    day = DailyMetricsSampler(node.child)
+    put(node.context, b"alice@x", NOW + 60, NOW + 90)
+    day = DailyMetricsSampler(node.context)
     for started_at, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
         day.failures_since_update = failed
         day.tick(started_at), day.tick(started_at + 60)
         assert day._samples == [[started_at, 2, 1, failed]]
-    (node.child.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
+    (node.context.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
     day.tick(NOW)
     assert 'cannot write status page graphs reason="Is a directory"' in lines[-1]
 
 
-def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
+def test_day_samples_are_checked_every_10_s_and_written_on_change(context):
     day, path, results = (
-        DailyMetricsSampler(child),
-        child.config.node.runtime_dir / DAILY_STATS_FILE,
+        DailyMetricsSampler(context),
+        context.config.node.runtime_dir / DAILY_STATS_FILE,
         [],
     )
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
@@ -323,16 +325,16 @@ def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
     assert results == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
 
 
-def test_five_minute_samples_are_kept_for_a_day_across_restarts(child):
+def test_five_minute_samples_are_kept_for_a_day_across_restarts(context):
     for seconds in (0, 299, 300, 86_400):
-        DailyMetricsSampler(child).tick(NOW + seconds)
-    samples = load_metric_samples(child.config.node.runtime_dir / DAILY_STATS_FILE)
+        DailyMetricsSampler(context).tick(NOW + seconds)
+    samples = load_metric_samples(context.config.node.runtime_dir / DAILY_STATS_FILE)
     assert [started_at - NOW for started_at, *_ in samples] == [300, 86_400]
 
 
 def test_new_revision_takes_effect_on_commit(node, tmp_path):
     node.ended()
-    later = copy(node.child)
+    later = copy(node.context)
     later.config = configured(tmp_path, delete_delay=30)
     commit = node.timekeeper.prepare_reload(later)
     commit()
@@ -349,10 +351,10 @@ def test_orphaned_profile_members_are_removed(node, lines):
     assert any("stale profile members removed" in line for line in lines)
 
 
-def test_calls_of_failed_node_are_checked_shortly_after_failover(child):
+def test_calls_of_failed_node_are_checked_shortly_after_failover(context):
     """The delay lets that node's last changes arrive first."""
-    page = child.tables.cluster = SharedClusterState.create(None, 7, ("east",))
-    node = Node(child)
+    page = context.tables.cluster = SharedClusterState.create(None, 7, ("east",))
+    node = Node(context)
     node.ended(tag=b"east")
     assert node.tick(10) == 1
     page.set_sharing_tag_state(b"east", 1, True)
@@ -360,17 +362,17 @@ def test_calls_of_failed_node_are_checked_shortly_after_failover(child):
 
 
 @pytest.mark.parametrize("mode", ["realtime", "delayed"])
-def test_tombstone_is_removed_once_all_nodes_and_database_have_it(child, tmp_path, mode):
+def test_tombstone_is_removed_once_all_nodes_and_database_have_it(context, tmp_path, mode):
     pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["dialogs"]}
     cluster = {"cluster": ClusterSettings.model_validate(pair)}
-    child.config = configured(tmp_path, db_mode=mode).model_copy(update=cluster)
-    page = child.tables.cluster = SharedClusterState.create(None, 7)
-    node, late, left = Node(child), 1 << 62, []
+    context.config = configured(tmp_path, db_mode=mode).model_copy(update=cluster)
+    page = context.tables.cluster = SharedClusterState.create(None, 7)
+    node, late, left = Node(context), 1 << 62, []
     node.ended()
     assert node.tick(5) == 1
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
         page.set_expiry_cutoffs(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
-        child.tables.storage_status.write(
+        context.tables.storage_status.write(
             orjson.dumps({PERSISTED_REMOVALS_KEY: {str(DIALOGS): database}})
         )
         left.append(node.tick(seconds))

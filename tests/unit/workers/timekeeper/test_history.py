@@ -43,21 +43,23 @@ CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060"
 
 
 @pytest.fixture
-def timekeeper(child):
-    timekeeper = EventHistoryWriter(child)
+def timekeeper(context):
+    timekeeper = EventHistoryWriter(context)
     timekeeper.tick(0.0, NOW * 1_000)
     return timekeeper
 
 
-def history_texts(child, subject: str) -> list[str]:
-    return [event["event"] for event in CommandRegistry(child).call("history", [subject])["events"]]
+def history_texts(context, subject: str) -> list[str]:
+    return [
+        event["event"] for event in CommandRegistry(context).call("history", [subject])["events"]
+    ]
 
 
-def test_history_explains_missed_call_by_expired_registration(child, timekeeper):
-    commands, later = CommandRegistry(child), int(time.time()) + 90
+def test_history_explains_missed_call_by_expired_registration(context, timekeeper):
+    commands, later = CommandRegistry(context), int(time.time()) + 90
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
-    assert TableSweeper(child, timekeeper).remove_expired_bindings(later) == 1
+    assert TableSweeper(context, timekeeper).remove_expired_bindings(later) == 1
     missed = CALL._replace(
         at_ms=later * 1_000, code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE
     )
@@ -66,7 +68,7 @@ def test_history_explains_missed_call_by_expired_registration(child, timekeeper)
     timekeeper.record_event(
         HistoryEvent(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com")
     )
-    assert history_texts(child, "4930222")[1].startswith(
+    assert history_texts(context, "4930222")[1].startswith(
         "registration expired, last at 203.0.113.9:40001"
     )
     registered = HistoryEvent(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
@@ -74,13 +76,13 @@ def test_history_explains_missed_call_by_expired_registration(child, timekeeper)
     timekeeper.record_event(
         missed._replace(callee_aor=registered.user, call_id=b"c3@x", at_ms=registered.at_ms)
     )
-    first, second, third = sorted(history_texts(child, "+4930111"))
+    first, second, third = sorted(history_texts(context, "+4930111"))
     assert third == "called there@example.com: not reached: no phone is registered"
     assert first.startswith(f"called {BOB.decode()}: not reached: no phone is registered since ")
     assert second.endswith("no phone is registered, and none was recently")
 
 
-def test_later_rejections_do_not_change_time_since_phone_left(child, timekeeper):
+def test_later_rejections_do_not_change_time_since_phone_left(context, timekeeper):
     missed = CALL._replace(code=404, rejected_by=rejection_sources.REJECTED_NO_REGISTERED_PHONE)
     expired = HistoryEvent(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
     timekeeper.record_event(expired)
@@ -91,14 +93,14 @@ def test_later_rejections_do_not_change_time_since_phone_left(child, timekeeper)
             )
         )
     timekeeper.record_event(missed)
-    assert history_texts(child, "4930111")[0].endswith(
+    assert history_texts(context, "4930111")[0].endswith(
         f"registered since {format_clock_time(NOW - 600)}"
     )
-    (phone,) = CommandRegistry(child).call("phone_list", [])["Phones"]
+    (phone,) = CommandRegistry(context).call("phone_list", [])["Phones"]
     assert (phone["state"], phone["since"]) == ("gone", format_clock_time(NOW - 600))
 
 
-def test_flapping_phone_is_gone_since_its_last_expiry(child, timekeeper):
+def test_flapping_phone_is_gone_since_its_last_expiry(context, timekeeper):
     """Repeated events are counted in the entry of their first occurrence."""
     event_kind, went = EventKind.REGISTERED, EventKind.EXPIRED
     for ago, kind in (
@@ -117,12 +119,12 @@ def test_flapping_phone_is_gone_since_its_last_expiry(child, timekeeper):
         )
     )
     timekeeper.record_event(HistoryEvent(event_kind, (NOW + 60) * 1_000, BOB))
-    assert history_texts(child, "4930111")[0].endswith(
+    assert history_texts(context, "4930111")[0].endswith(
         f"registered since {format_clock_time(NOW - 120)}"
     )
 
 
-def test_unregistered_phone_is_listed_by_its_latest_event(child, timekeeper):
+def test_unregistered_phone_is_listed_by_its_latest_event(context, timekeeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
         event = HistoryEvent(
             kind,
@@ -132,37 +134,37 @@ def test_unregistered_phone_is_listed_by_its_latest_event(child, timekeeper):
         )
         timekeeper.record_event(event._replace(at_ms=event.at_ms - 120_000))
         timekeeper.record_event(event)
-        (phone,) = CommandRegistry(child).call("phone_list", ["bob"])["Phones"]
+        (phone,) = CommandRegistry(context).call("phone_list", ["bob"])["Phones"]
         state = "gone" if kind == EventKind.EXPIRED else "wrong password"
         assert (phone["state"], phone["since"]) == (state, format_clock_time(NOW - ago))
-    times = {each["time"] for each in CommandRegistry(child).call("history", ["bob"])["events"]}
+    times = {each["time"] for each in CommandRegistry(context).call("history", ["bob"])["events"]}
     assert times == {time.strftime("%F %T", time.localtime(NOW - ago)) for ago in (600, 300)}
 
 
-def test_push_phone_is_present_while_connected_then_asleep(child):
+def test_push_phone_is_present_while_connected_then_asleep(context):
     flows = FlowTable.create(0, 5)
     flows.reset()
     phone = Binding(b"sip:bob@192.0.2.8")
     flow = flows.add_connection(0, 1, TLS, False, NOW, b"")
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
     phone.extensions = {PUSH_TOKEN_FIELD: b"apns x y"}
-    child.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
-    for child.stream_tables in (None, StreamTables((), (), FlowTables([flows]))):
-        assert CommandRegistry(child).call("phone_list", [])["there"] == 1
-    child.stream_tables = StreamTables((), (), FlowTables([FlowTable.create(0, 5)]))
-    assert CommandRegistry(child).call("phone_list", [])["asleep"] == 1
+    context.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
+    for context.stream_tables in (None, StreamTables((), (), FlowTables([flows]))):
+        assert CommandRegistry(context).call("phone_list", [])["there"] == 1
+    context.stream_tables = StreamTables((), (), FlowTables([FlowTable.create(0, 5)]))
+    assert CommandRegistry(context).call("phone_list", [])["asleep"] == 1
 
 
-def test_exact_number_match_excludes_similar_numbers(child, timekeeper):
+def test_exact_number_match_excludes_similar_numbers(context, timekeeper):
     names = ("555100@a.example", "4930555100@a.example", "+4930555100@b.example", "4940555100@c")
     for number, name in enumerate(names):
         timekeeper.record_event(CALL._replace(user=name.encode(), call_id=b"%d@x" % number))
     timekeeper.record_event(CALL._replace(user=b"4930777200@a.example"))
     removed = encode_bindings([make_binding_tombstone(Binding(b"sip:a@192.0.2.8"), NOW, 7)])
-    child.tables.location.commit(b"4950555100@a.example", 0, removed, 2**31, 0)
+    context.tables.location.commit(b"4950555100@a.example", 0, removed, 2**31, 0)
 
     def match_counts(subject: str) -> tuple[int, int]:
-        result = CommandRegistry(child).call("history", [subject])
+        result = CommandRegistry(context).call("history", [subject])
         return len(result["events"]), len(result.get("perhaps", []))
 
     queries = ("555100", "030 555100", "030 777200", "040 777200", "0555100")
@@ -181,7 +183,7 @@ def test_unregistered_contact_does_not_also_expire():
     assert [[event.user for event in events] for events in results] == [[ALICE], [], []]
 
 
-def test_each_contact_expires_and_peer_contact_after_grace_period(child, timekeeper):
+def test_each_contact_expires_and_peer_contact_after_grace_period(context, timekeeper):
     phones = [Binding(b"sip:%d@192.0.2.%d" % (number, number)) for number in range(3)]
     for phone, origin in zip(phones, (7, 8, 7), strict=True):
         phone.expires, phone.origin = NOW, origin
@@ -192,10 +194,10 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(child, timekee
     ]
     assert [*map(len, events)] == [2, 3]
     phones[0].expires, phones[1].expires = NOW - 2, NOW - 1
-    child.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
+    context.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
     assert (
-        TableSweeper(child, timekeeper).remove_expired_bindings(NOW)
-        == len(history_texts(child, "4930222"))
+        TableSweeper(context, timekeeper).remove_expired_bindings(NOW)
+        == len(history_texts(context, "4930222"))
         == 3
     )
 
@@ -238,9 +240,9 @@ def test_each_event_message_includes_its_details():
     )
 
 
-def test_unknown_event_kind_is_shown_by_number(child, timekeeper):
+def test_unknown_event_kind_is_shown_by_number(context, timekeeper):
     timekeeper.record_event(CALL._replace(kind=99))
-    (event,) = CommandRegistry(child).call("history", [ALICE.decode(), 9, True])["events"]
+    (event,) = CommandRegistry(context).call("history", [ALICE.decode(), 9, True])["events"]
     assert (event["event"], event["kind"]) == ("event 99", "")
 
 
@@ -257,7 +259,7 @@ def test_calls_are_described_from_view_of_queried_party():
     )
 
 
-def test_transferred_call_names_transferor(timekeeper, child):
+def test_transferred_call_names_transferor(timekeeper, context):
     record = DialogRecord(b"c1@x\0a", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, end_code=486)
     record.created_ms, record.rejected_by, record.transferred_by = (
         NOW * 1_000,
@@ -267,25 +269,25 @@ def test_transferred_call_names_transferor(timekeeper, child):
     record.rejection_phrase = b"Busy Here"
     timekeeper.record_event(call_history_event(decode(record.key, encode(record))))
     expected = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
-    assert history_texts(child, "4930111") == [f"called {BOB.decode()}{expected}"]
-    assert history_texts(child, "4930222") == [f"{ALICE.decode()} called{expected}"]
+    assert history_texts(context, "4930111") == [f"called {BOB.decode()}{expected}"]
+    assert history_texts(context, "4930222") == [f"{ALICE.decode()} called{expected}"]
     moved = CALL._replace(code=200, duration_ms=5_000, transferred_by=b"b2b_bridge")
     assert format_event_sentence(moved, BOB).endswith(
         " called, by the command b2b_bridge, talked for 5 s"
     )
 
 
-def test_transferor_history_shows_transfer_result(timekeeper, child):
+def test_transferor_history_shows_transfer_result(timekeeper, context):
     timekeeper.record_event(
         CALL._replace(code=486, rejected_by=b"phone", transferred_by=b"+4930333@example.com")
     )
     expected = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
     for subject in ("4930333", "+4930333@example.com", "030 333"):
-        assert history_texts(child, subject) == [expected]
-    assert not history_texts(child, "203.0.113.8")  # an event is indexed under four names at most
+        assert history_texts(context, subject) == [expected]
+    assert not history_texts(context, "203.0.113.8")  # an event is indexed under four names at most
 
 
-def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, child):
+def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, context):
     # BYES_PENDING: not finished yet; CDR_STARTED: already recorded
     for number, flags in enumerate((0, 0, 0, BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
@@ -294,13 +296,13 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, child):
         record.state = DialogState.DELETED
         for _ in range(4):  # as when a media relay does not respond
             timekeeper.record_ended_call(record.key, encode(record))
-    (one,) = history_texts(child, ALICE.decode())
+    (one,) = history_texts(context, ALICE.decode())
     assert ", 3 times since " in one
 
 
-def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, child, monkeypatch):
+def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, context, monkeypatch):
     monkeypatch.setattr("workers.timekeeper.history.MAX_CALLS_IN_DUPLICATE_FILTER", 2)
-    mailbox = child.clusterer_mailbox = Mailbox.open(4_096)
+    mailbox = context.clusterer_mailbox = Mailbox.open(4_096)
     record = DialogRecord(b"", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, state=5)
     record.created_ms = record.ended_ms = NOW * 1_000
     for name in b"abacbcadde":
@@ -318,16 +320,18 @@ def test_ended_calls_are_sent_to_peers_and_dedup_set_is_limited(timekeeper, chil
     assert len(mailbox.pop_messages(9)) == 1
 
 
-def test_queued_events_wait_for_history_file_while_space_remains(child, timekeeper, pauses, lines):
+def test_queued_events_wait_for_history_file_while_space_remains(
+    context, timekeeper, pauses, lines
+):
     """An undecodable event does not block the queue."""
-    events, later = child.tables.events, EventHistoryWriter(child)
+    events, later = context.tables.events, EventHistoryWriter(context)
     events.push(0, b"", 0, b"of another version")
     for number in range(200):
-        child.log.add_to_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
+        context.log.add_to_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
     later.tick(0.0, NOW * 1_000)
     assert "cannot write history reason=" in lines[-1]
     timekeeper.tick(1.0, NOW * 1_000)
-    assert (events.is_empty, len(history_texts(child, "c199@x")), len(pauses) > 2) == (
+    assert (events.is_empty, len(history_texts(context, "c199@x")), len(pauses) > 2) == (
         True,
         1,
         True,
@@ -338,7 +342,7 @@ def test_queued_events_wait_for_history_file_while_space_remains(child, timekeep
     assert (events.is_empty, len(lines)) == (True, 1)
 
 
-def test_repeated_events_are_merged_into_one_entry(child, timekeeper):
+def test_repeated_events_are_merged_into_one_entry(context, timekeeper):
     wrong = HistoryEvent(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
     for number in range(212):
         again = wrong._replace(
@@ -346,14 +350,14 @@ def test_repeated_events_are_merged_into_one_entry(child, timekeeper):
             rejected_by=rejection_sources.REJECTED_BY_AUTHENTICATION,
         )
         timekeeper.record_event(again)
-    (one,) = history_texts(child, "203.0.113.8")
+    (one,) = history_texts(context, "203.0.113.8")
     assert ", 212 times since " in one
     assert one.startswith("4930111@example.com: registration rejected locally: wrong password")
     for number in range(2):
         timekeeper.record_event(
             wrong._replace(user=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number)
         )
-    assert ", 2 times since " in history_texts(child, "203.0.113.9")[0]
+    assert ", 2 times since " in history_texts(context, "203.0.113.9")[0]
 
 
 def test_time_on_another_day_includes_date():
@@ -366,38 +370,38 @@ def test_time_on_another_day_includes_date():
     assert len(format_clock_time(int(time.time()))) == len("12:00")
 
 
-def test_history_file_size_is_configured_or_automatic(child):
-    path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
+def test_history_file_size_is_configured_or_automatic(context):
+    path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
     for expected, size in ((0, MIN_FILE_BYTES), (3 << 20, 3 << 20)):
-        control = child.config.control.model_copy(update={"history_bytes": expected})
-        child.config = child.config.model_copy(update={"control": control})
-        timekeeper = EventHistoryWriter(child)
+        control = context.config.control.model_copy(update={"history_bytes": expected})
+        context.config = context.config.model_copy(update={"control": control})
+        timekeeper = EventHistoryWriter(context)
         timekeeper.tick(0.0, NOW * 1_000)
         assert path.stat().st_size == size
         timekeeper.close()
 
 
-def test_events_expire_after_history_hours(child):
-    control = child.config.control.model_copy(update={"history_hours": 2})
-    child.config = child.config.model_copy(update={"control": control})
-    timekeeper, ends_ms = EventHistoryWriter(child), (NOW + 2 * 3_600) * 1_000
+def test_events_expire_after_history_hours(context):
+    control = context.config.control.model_copy(update={"history_hours": 2})
+    context.config = context.config.model_copy(update={"control": control})
+    timekeeper, ends_ms = EventHistoryWriter(context), (NOW + 2 * 3_600) * 1_000
     timekeeper.tick(0.0, NOW * 1_000)
     timekeeper.record_event(CALL._replace(user=BOB, call_id=b"c0@x")), timekeeper.record_event(CALL)
     timekeeper.tick(1.0, ends_ms - 1)
-    assert history_texts(child, "c1@x")
+    assert history_texts(context, "c1@x")
     timekeeper.tick(2.0, ends_ms + 1)
-    assert not history_texts(child, "c1@x")
+    assert not history_texts(context, "c1@x")
 
 
-def test_resized_history_file_keeps_events(child, timekeeper, lines):
+def test_resized_history_file_keeps_events(context, timekeeper, lines):
     timekeeper.record_event(CALL)
-    path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
+    path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
     timekeeper.close()
     path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
     larger = open_event_file(History, path, 2 << 20, pytest.fail)
     assert larger.file_bytes == 2 << 20 == path.stat().st_size
     assert History.open_shared(str(path)).search(ALICE, 9) == [
-        CALL._replace(node=child.config.node.id)
+        CALL._replace(node=context.config.node.id)
     ]
     larger.close()
     path.write_bytes(b"no history")
@@ -405,24 +409,27 @@ def test_resized_history_file_keeps_events(child, timekeeper, lines):
     open_event_file(History, path, 2 << 20, lambda *fields, **more: errors.append(more)).close()
     assert errors[0]["kept_as"].read_bytes() == b"no history"
     path.write_bytes(b"nor this")
-    EventHistoryWriter(child).tick(0.0, NOW * 1_000)
+    EventHistoryWriter(context).tick(0.0, NOW * 1_000)
     assert ("error" in lines[-1].lower(), "kept_as=" in lines[-1]) == (True, True)
 
 
-def test_zero_history_hours_disables_history(child):
-    control = child.config.control.model_copy(update={"history_hours": 0})
-    child.config = child.config.model_copy(update={"control": control})
-    path = child.config.node.runtime_dir / EVENT_HISTORY_FILE
+def test_zero_history_hours_disables_history(context):
+    control = context.config.control.model_copy(update={"history_hours": 0})
+    context.config = context.config.model_copy(update={"control": control})
+    path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
     path.write_bytes(b"of before")
-    timekeeper = EventHistoryWriter(child)
-    child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, occurrences=3))
+    timekeeper = EventHistoryWriter(context)
+    (
+        context.log.add_to_history(CALL),
+        context.log.add_to_history(CALL._replace(code=503, occurrences=3)),
+    )
     timekeeper.tick(0.0, NOW * 1_000)
     assert timekeeper.daily_metrics.failures_since_update == 3
     assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):
-        history_texts(child, "4930111")
-    assert CommandRegistry(child).call("phone_list", [])["Phones"] == []
+        history_texts(context, "4930111")
+    assert CommandRegistry(context).call("phone_list", [])["Phones"] == []
 
 
 @pytest.mark.parametrize("host", [b"203.0.113.8", b"2001:db8::8"])
@@ -442,7 +449,7 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
         assert history.search(subject, 9) == [call_history_event(record)._replace(node=7)]
 
 
-def test_flood_of_invented_names_evicts_no_real_events(child, timekeeper):
+def test_flood_of_invented_names_evicts_no_real_events(context, timekeeper):
     timekeeper.tick(1e6, NOW * 1_000)  # idle days do not increase the budget for rejections
     wrong = HistoryEvent(EventKind.REFUSED, CALL.at_ms, b"dave@x", code=401)
     for number in range(2_000):  # successful calls and repeats use none of the budget
@@ -456,11 +463,11 @@ def test_flood_of_invented_names_evicts_no_real_events(child, timekeeper):
         )
     timekeeper.record_event(CALL._replace(code=200, call_id=b"c2@x"))
     timekeeper.record_event(HistoryEvent(EventKind.MOVED, CALL.at_ms, ALICE))
-    assert len(history_texts(child, "4930111")) == 3
-    assert history_texts(child, "7") != []
-    assert history_texts(child, "19999") == []
+    assert len(history_texts(context, "4930111")) == 3
+    assert history_texts(context, "7") != []
+    assert history_texts(context, "19999") == []
     timekeeper.tick(1e6 + 600, NOW * 1_000)  # ten minutes' worth of budget is available again
     late = [CALL._replace(user=b"late%d@x" % number, code=403) for number in range(30)]
     for event in late:
         timekeeper.record_event(event)
-    assert 0 < sum(history_texts(child, f"late{number}") != [] for number in range(30)) < 20
+    assert 0 < sum(history_texts(context, f"late{number}") != [] for number in range(30)) < 20

@@ -48,10 +48,10 @@ def gateway_sets(**member: object) -> GatewaySetsByName:
 class RegistrationHarness:
     """The timekeeper's trunk registration logic, with the requests it sent to workers."""
 
-    def __init__(self, child: ChildProcessContext) -> None:
-        self.table = child.tables.gateways
+    def __init__(self, context: ChildProcessContext) -> None:
+        self.table = context.tables.gateways
         self.row = self.table.find_or_allocate_row(b"north", WALL)
-        self.registrations = OutboundRegisterScheduler(child)
+        self.registrations = OutboundRegisterScheduler(context)
         self.requests: list[GatewayRegistration] = []
         self.wall = WALL
         self.worker_accepts = True
@@ -72,7 +72,7 @@ class RegistrationHarness:
 
 @pytest.fixture
 def make(
-    child: ChildProcessContext, monkeypatch: pytest.MonkeyPatch
+    context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[[], RegistrationHarness]:
     harnesses: list[RegistrationHarness] = []
 
@@ -82,7 +82,7 @@ def make(
         return harnesses[-1].worker_accepts
 
     def make_harness() -> RegistrationHarness:
-        harnesses.append(RegistrationHarness(child))
+        harnesses.append(RegistrationHarness(context))
         return harnesses[-1]
 
     monkeypatch.setattr(registrations, "send_to_worker_of_call", send)
@@ -174,9 +174,9 @@ def test_backup_node_neither_registers_nor_unregisters(timekeeper: RegistrationH
 
 
 def test_trunk_sharing_tag_selects_registering_node(
-    child: ChildProcessContext, make: Callable[[], RegistrationHarness]
+    context: ChildProcessContext, make: Callable[[], RegistrationHarness]
 ) -> None:
-    page = child.tables.cluster = SharedClusterState.create(None, 1, ("trunks",))
+    page = context.tables.cluster = SharedClusterState.create(None, 1, ("trunks",))
     timekeeper, groups = make(), gateway_sets()
     members = groups["trunk"].members
     members[:] = [member._replace(tag="elsewhere") for member in members]
@@ -236,13 +236,13 @@ def test_new_password_is_tried_as_soon_as_worker_accepts_request(
 
 
 def test_changed_provider_is_detected_after_restart(
-    child: ChildProcessContext,
+    context: ChildProcessContext,
     timekeeper: RegistrationHarness,
     make: Callable[[], RegistrationHarness],
 ) -> None:
     """A new Call-ID is used, because the CSeq numbers may have been lost."""
     timekeeper.registered(300)
-    child.tables.process_table.claim_row(0, 1, "supervisor", 2_000)
+    context.tables.process_table.claim_row(0, 1, "supervisor", 2_000)
     assert make().tick(gateway_sets()) == []
     later = make()
     assert later.tick(gateway_sets(uri="sip:198.51.100.7")) == [("sip:us@198.51.100.7", 300)]
@@ -299,12 +299,12 @@ def test_removed_trunk_is_unregistered(timekeeper: RegistrationHarness) -> None:
 
 
 def test_first_table_row_works_and_each_node_has_own_call_id(
-    child: ChildProcessContext, make: Callable[[], RegistrationHarness]
+    context: ChildProcessContext, make: Callable[[], RegistrationHarness]
 ) -> None:
     call_ids = set()
     for node in (1, 2):
-        child.config = with_setting(child.config, "node", "id", node)
-        child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
+        context.config = with_setting(context.config, "node", "id", node)
+        context.tables = replace(context.tables, gateways=GatewayTable.create(None, 1))
         timekeeper = make()
         requested = [
             timekeeper.tick(gateway_sets(**options)) for options in ({}, {"gone": True}, {})

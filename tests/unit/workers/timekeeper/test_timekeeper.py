@@ -65,104 +65,104 @@ from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 NOW = 1_000_000
 
 
-def test_sweep_removes_only_expired_bindings(child):
-    put(child, b"gone@x", NOW - 1, NOW)
-    put(child, b"half@x", NOW - 1, NOW + 60)
-    put(child, b"live@x", NOW + 60)
-    put(child, b"ever@x", 0)
-    assert TableSweeper(child).remove_expired_bindings(NOW) == 3
-    location = child.tables.location
+def test_sweep_removes_only_expired_bindings(context):
+    put(context, b"gone@x", NOW - 1, NOW)
+    put(context, b"half@x", NOW - 1, NOW + 60)
+    put(context, b"live@x", NOW + 60)
+    put(context, b"ever@x", 0)
+    assert TableSweeper(context).remove_expired_bindings(NOW) == 3
+    location = context.tables.location
     assert (location.count, location.gauge_total) == (3, 3)
     assert location.read_with_commit_stamp(b"gone@x") == (None, 0)
-    assert child.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 3
+    assert context.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 3
 
 
-def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
+def test_large_sweep_sends_heartbeats(context, pauses, monkeypatch):
     for number in range(900):
-        put(child, b"u%d@x" % number, NOW - 1)
+        put(context, b"u%d@x" % number, NOW - 1)
     monkeypatch.setattr("workers.timekeeper.sweep_schedule.HASH_BUCKETS_PER_SCAN_CHUNK", 16)
-    rest = ExpirySweepSchedule(child, child.tables.location)
+    rest = ExpirySweepSchedule(context, context.tables.location)
     assert [rest.is_sweep_needed(NOW - 2) for _ in range(2)] == [True, False]
     assert len(pauses) >= 900 // 16
     pauses.clear()
-    assert TableSweeper(child).remove_expired_bindings(NOW) == 900
+    assert TableSweeper(context).remove_expired_bindings(NOW) == 900
     assert len(pauses) >= 900 // process.EXPIRED_KEYS_PER_BATCH
-    assert child.tables.location.count == 0
-    assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at > 0
+    assert context.tables.location.count == 0
+    assert context.tables.process_table.read_row(context.process_row).last_heartbeat_at > 0
 
 
-def test_sweep_runs_once_a_second(child):
-    sweeper = TableSweeper(child)
-    put(child, b"a@x", NOW)
+def test_sweep_runs_once_a_second(context):
+    sweeper = TableSweeper(context)
+    put(context, b"a@x", NOW)
     sweeper.tick(10.0, NOW - 1)
     sweeper.tick(10.2, NOW)
-    assert child.tables.location.count == 1
+    assert context.tables.location.count == 1
     sweeper.tick(11.0, NOW)
-    assert child.tables.location.count == 0
+    assert context.tables.location.count == 0
 
 
-def test_a_repair_is_counted_once(child):
-    sweeper = TableSweeper(child)
-    child.tables.location.arena.add_u64(KIND_SPECIFIC_HEADER_OFFSET + 16, 2)
-    assert child.tables.location.recovered_lock_count == 2
+def test_a_repair_is_counted_once(context):
+    sweeper = TableSweeper(context)
+    context.tables.location.arena.add_u64(KIND_SPECIFIC_HEADER_OFFSET + 16, 2)
+    assert context.tables.location.recovered_lock_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
-        assert child.tables.process_table.counter_total(counters.REPAIRS) == 2
+        assert context.tables.process_table.counter_total(counters.REPAIRS) == 2
 
 
-def a_gateway(child: ChildProcessContext, now_ms: int) -> None:
+def a_gateway(context: ChildProcessContext, now_ms: int) -> None:
     members = {"members": {"north": {"uri": "sip:192.0.2.50"}}}
     sets = {"carriers": GatewaySetSettings.model_validate(members)}
-    child.config = child.config.model_copy(update={"gateways": sets})
+    context.config = context.config.model_copy(update={"gateways": sets})
 
 
 @pytest.mark.parametrize(
     ("reason", "is_often"),
     [
-        (lambda child, now_ms: None, False),
+        (lambda context, now_ms: None, False),
         (a_gateway, True),
         # from a database
-        (lambda child, now_ms: child.tables.gateways.publish_snapshot_generation(1), True),
+        (lambda context, now_ms: context.tables.gateways.publish_snapshot_generation(1), True),
         (
-            lambda child, now_ms: child.tables.pipes.check_request(
+            lambda context, now_ms: context.tables.pipes.check_request(
                 b"busy", 100, ALGORITHM_NETWORK_LOAD, now_ms
             ),
             True,
         ),
     ],
 )
-def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, reason, is_often):
+def test_loop_runs_each_second_or_more_often_when_needed(context, monkeypatch, reason, is_often):
     """The test also checks that seconds and milliseconds are not confused."""
     ticks: list[Callable[[float, int], int]] = []
     monkeypatch.setattr(process, "run_periodic_loop", lambda _, tick: ticks.append(tick) or 0)
     now = time.monotonic() + 600
-    reason(child, round(1_000 * now))
-    assert process.run(child) == 0
-    put(child, b"gone@x", NOW - 1)
-    put(child, b"live@x", NOW + 60)
-    child.tables.gateways.write_u32(
-        child.tables.gateways.find_or_allocate_row(b"north", NOW), IS_DOWN_FIELD, 1
+    reason(context, round(1_000 * now))
+    assert process.run(context) == 0
+    put(context, b"gone@x", NOW - 1)
+    put(context, b"live@x", NOW + 60)
+    context.tables.gateways.write_u32(
+        context.tables.gateways.find_or_allocate_row(b"north", NOW), IS_DOWN_FIELD, 1
     )
-    child.tables.gateways.write_u64(
-        child.tables.gateways.find_row(b"north"), STATE_CHANGED_AT_FIELD, NOW
+    context.tables.gateways.write_u64(
+        context.tables.gateways.find_row(b"north"), STATE_CHANGED_AT_FIELD, NOW
     )
     pause_ms = ticks[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
-    assert [key for key, _ in child.tables.location.scan(0, 100)[0]] == [b"live@x"]
-    assert child.tables.process_table.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
+    assert [key for key, _ in context.tables.location.scan(0, 100)[0]] == [b"live@x"]
+    assert context.tables.process_table.counter_total(counters.SHMEM_MAX_USED_SIZE) > 0
     kinds = [
         event.kind
         for event in History.open_shared(
-            str(child.config.node.runtime_dir / EVENT_HISTORY_FILE)
+            str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)
         ).events()
     ]
     assert kinds == [EventKind.GATEWAY_DOWN] * (reason is a_gateway) + [EventKind.EXPIRED]
 
 
-def test_full_table_is_logged_once_a_minute_per_node(child, lines):
-    workers = [child.tables.process_table.counters(row) for row in (3, 4)]
+def test_full_table_is_logged_once_a_minute_per_node(context, lines):
+    workers = [context.tables.process_table.counters(row) for row in (3, 4)]
     workers[0].add(counters.TABLE_FULL, 7)  # before this timekeeper started
-    alarms = ErrorCounterLogger(child)
+    alarms = ErrorCounterLogger(context)
     alarms.tick(10.0)
     assert lines == []
     for second in range(30):
@@ -179,19 +179,19 @@ def test_full_table_is_logged_once_a_minute_per_node(child, lines):
     assert len(lines) == 2
 
 
-def test_alarms_survive_statistics_reset(child, lines):
-    worker, alarms = child.tables.process_table.counters(3), ErrorCounterLogger(child)
+def test_alarms_survive_statistics_reset(context, lines):
+    worker, alarms = context.tables.process_table.counters(3), ErrorCounterLogger(context)
     worker.add(counters.INBOX_FULL, 9)
     alarms.tick(10.0)
-    child.tables.process_table.reset_counter(counters.INBOX_FULL)
+    context.tables.process_table.reset_counter(counters.INBOX_FULL)
     for second in (20.0, 80.0):
         worker.add(counters.INBOX_FULL, 6)
         alarms.tick(second)
     assert [line.rpartition(" ")[2].strip() for line in lines] == ["lost=9", "lost=12"]
 
 
-def test_each_exceeded_limit_has_its_log_line(child, lines):
-    worker, alarms = child.tables.process_table.counters(3), ErrorCounterLogger(child)
+def test_each_exceeded_limit_has_its_log_line(context, lines):
+    worker, alarms = context.tables.process_table.counters(3), ErrorCounterLogger(context)
     line_by_counter = {
         counters.TRANSACTIONS_REFUSED: "too many transactions refused=1",
         counters.INBOX_FULL: "inbox full lost=2",
@@ -208,60 +208,60 @@ def test_each_exceeded_limit_has_its_log_line(child, lines):
     ] * 6
 
 
-def test_peer_bindings_and_tombstones_follow_cluster_cutoffs(child, monkeypatch):
+def test_peer_bindings_and_tombstones_follow_cluster_cutoffs(context, monkeypatch):
     monkeypatch.setattr(
         Config, "is_content_replicated", lambda self, content: content == "location"
     )
     page = SharedClusterState.create(None, 7, [], [1], 5)
-    child.tables.cluster = page
+    context.tables.cluster = page
     for name, origin in ((b"ours@x", 7), (b"theirs@x", 8)):
         binding = Binding(b"sip:a@192.0.2.1")
         binding.expires, binding.origin, binding.version = NOW, origin, 1
-        commit_bindings(child.tables.location, name, 0, [binding])
+        commit_bindings(context.tables.location, name, 0, [binding])
     tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
     tombstone.version = (NOW - 900) * 1_000 << 16
-    commit_bindings(child.tables.location, b"gone@x", 0, [tombstone])
-    sweeper = TableSweeper(child)
+    commit_bindings(context.tables.location, b"gone@x", 0, [tombstone])
+    sweeper = TableSweeper(context)
     assert sweeper.remove_expired_bindings(NOW + 4) == 1
-    assert child.tables.location.count == 2
+    assert context.tables.location.count == 2
     assert sweeper.remove_expired_bindings(NOW + 5) == 1
-    assert (child.tables.location.count, child.tables.location.count_aors_and_bindings()) == (
+    assert (context.tables.location.count, context.tables.location.count_aors_and_bindings()) == (
         1,
         (0, 0),
     )
     page.set_expiry_cutoffs(tombstone.version + 1, 0, 5)
     assert sweeper.remove_expired_bindings(NOW + 6) == 0
-    assert child.tables.location.count == 0
+    assert context.tables.location.count == 0
 
 
-def test_unreplicated_bindings_expire_without_grace_period(child):
-    child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
-    put(child, b"gone@x", NOW)
-    assert TableSweeper(child).remove_expired_bindings(NOW) == 1
+def test_unreplicated_bindings_expire_without_grace_period(context):
+    context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    put(context, b"gone@x", NOW)
+    assert TableSweeper(context).remove_expired_bindings(NOW) == 1
 
 
-def test_active_tag_holder_expires_all_bindings_without_grace_period(child, monkeypatch):
+def test_active_tag_holder_expires_all_bindings_without_grace_period(context, monkeypatch):
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"], [1], 5)
-    location = child.config.location.model_copy(update={"sharing_tag": "vip"})
-    child.config = child.config.model_copy(update={"location": location})
+    page = context.tables.cluster = SharedClusterState.create(None, 7, ["vip"], [1], 5)
+    location = context.config.location.model_copy(update={"sharing_tag": "vip"})
+    context.config = context.config.model_copy(update={"location": location})
     binding = Binding(b"sip:a@192.0.2.1")
     binding.expires, binding.origin, binding.version = NOW, 8, 1
-    commit_bindings(child.tables.location, b"theirs@x", 0, [binding])
-    assert TableSweeper(child).remove_expired_bindings(NOW) == 0
+    commit_bindings(context.tables.location, b"theirs@x", 0, [binding])
+    assert TableSweeper(context).remove_expired_bindings(NOW) == 0
     page.set_sharing_tag_state(b"vip", 1, active=True)
-    assert TableSweeper(child).remove_expired_bindings(NOW) == 1
+    assert TableSweeper(context).remove_expired_bindings(NOW) == 1
 
 
-def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monkeypatch):
+def test_a_tombstone_stays_until_the_database_and_every_node_have_it(context, monkeypatch):
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    nodes = child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    nodes = context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     storage = StorageSettings(mode="single-instance-sql-write-back")
-    child.config = child.config.model_copy(update={"storage": storage})
+    context.config = context.config.model_copy(update={"storage": storage})
     tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
     tombstone.version = (NOW - 900) * 1_000 << 16
-    commit_bindings(child.tables.location, b"gone@x", 0, [tombstone])
-    sweeper, page = TableSweeper(child), child.tables.storage_status
+    commit_bindings(context.tables.location, b"gone@x", 0, [tombstone])
+    sweeper, page = TableSweeper(context), context.tables.storage_status
     late = tombstone.version + 1
     for stored, replicated, left in (
         (tombstone.version, late, 1),
@@ -271,28 +271,28 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
         page.write(orjson.dumps({PERSISTED_REMOVALS_KEY: {str(LOCATION): stored}}))
         nodes.set_expiry_cutoffs(replicated, 0, 5)
         sweeper.remove_expired_bindings(NOW)
-        assert child.tables.location.count == left
+        assert context.tables.location.count == left
 
 
 @pytest.mark.parametrize("shared", [SCRIPT_TABLES_DATA_NAME, GATEWAY_STATES_DATA_NAME])
-def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatch, shared):
+def test_tombstone_is_removed_once_every_node_has_it(context, tmp_path, monkeypatch, shared):
     """Otherwise a node that was offline would restore the entry."""
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: content == shared)
     records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
-    child.tables.script_tables = {"a": records}
-    page = child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    context.tables.script_tables = {"a": records}
+    page = context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     long_ago = time.time_ns() // 1_000_000 - 700_000
     writer = ScriptTableContext(
-        7, HybridClock(), lambda: long_ago, child.tables.process_table.counters(3)
+        7, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3)
     )
     table = ScriptTable("a", records, 60, writer)
     table.set("key", 1, seconds=0), table.remove("key")
-    gateways = GatewayStateStore(child.tables.destinations, 7, HybridClock())
+    gateways = GatewayStateStore(context.tables.destinations, 7, HybridClock())
     (
         gateways.write_state(RECORD_KIND_ADMIN_STATE, b"north", b"\1", long_ago),
         gateways.remove_state(RECORD_KIND_ADMIN_STATE, b"north", long_ago),
     )
-    sweeper, left, tables = TableSweeper(child), [], (records, child.tables.destinations)
+    sweeper, left, tables = TableSweeper(context), [], (records, context.tables.destinations)
     locks = [(each, number) for each in tables for number in range(each.lock_stripe_mask + 1)]
     late = 1 << 62
     steps = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
@@ -308,52 +308,52 @@ def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatc
         *[(shared == SCRIPT_TABLES_DATA_NAME, shared == GATEWAY_STATES_DATA_NAME)] * 3,
         (0, 0),
     ]
-    assert child.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
+    assert context.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
 
 
-def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeypatch, pauses):
+def test_tombstones_are_evicted_to_make_space_for_bindings(context, lines, monkeypatch, pauses):
     """Tombstones may fill a quarter of the table, even if some nodes have not received them."""
     monkeypatch.setattr(Config, "is_content_replicated", lambda self, content: True)
-    child.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
+    context.tables.cluster = SharedClusterState.create(None, 7, [], [1], 5)
     for number in range(9):
-        put(child, b"here%d@x" % number, 0)
+        put(context, b"here%d@x" % number, 0)
     for number in range(255):
         tombstone = make_binding_tombstone(Binding(b"sip:a@192.0.2.1"), NOW, 7)
         tombstone.version = number + 1
-        commit_bindings(child.tables.location, b"gone%d@x" % number, 0, [tombstone])
-    sweeper = TableSweeper(child)
+        commit_bindings(context.tables.location, b"gone%d@x" % number, 0, [tombstone])
+    sweeper = TableSweeper(context)
     for seconds in (10, 20, 30, 40):
         sweeper.tick(float(seconds), NOW)
-    assert child.tables.process_table.counter_total(counters.REMOVALS_FORGOTTEN) == 5
-    child.tables.process_table.counters(3).add(counters.TABLE_FULL)
+    assert context.tables.process_table.counter_total(counters.REMOVALS_FORGOTTEN) == 5
+    context.tables.process_table.counters(3).add(counters.TABLE_FULL)
     sweeper.tick(50.0, NOW)
     assert any("refused=1 registered=9 removed=250 capacity=1000" in line for line in lines)
     for number in range(99):
-        commit_bindings(child.tables.location, b"later%d@x" % number, 0, [tombstone])
+        commit_bindings(context.tables.location, b"later%d@x" % number, 0, [tombstone])
     pauses.clear()
     sweeper.sweep_tombstones(NOW)
     assert len(pauses) > 1, "all of them, in batches"
 
 
-def test_policy_entry_is_kept_while_peers_may_renew_it(child, tmp_path, pauses):
+def test_policy_entry_is_kept_while_peers_may_renew_it(context, tmp_path, pauses):
     records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
     empty = ScriptRecordStore.create(str(tmp_path / "b.table"), 100, seed=7)
-    child.tables.script_tables, left = {"b": empty, "a": records}, []
+    context.tables.script_tables, left = {"b": empty, "a": records}, []
     long_ago = time.time_ns() // 1_000_000 - 700_000
     writer = ScriptTableContext(
-        8, HybridClock(), lambda: long_ago, child.tables.process_table.counters(3)
+        8, HybridClock(), lambda: long_ago, context.tables.process_table.counters(3)
     )
     ScriptTable("a", records, 60, writer).set("key", 1)
     for grace_s in (9_000, 5):
-        child.tables.cluster = SharedClusterState.create(None, 7, [], [1], grace_s)
-        TableSweeper(child).sweep_script_tables()
+        context.tables.cluster = SharedClusterState.create(None, 7, [], [1], grace_s)
+        TableSweeper(context).sweep_script_tables()
         left.append(records.count)
     assert (left, len(pauses)) == ([1, 0], 4)
 
 
-def test_locked_binding_is_counted_and_expired_in_next_sweep(child, monkeypatch):
-    put(child, b"gone@x", NOW - 1)
-    sweeper = TableSweeper(child)
+def test_locked_binding_is_counted_and_expired_in_next_sweep(context, monkeypatch):
+    put(context, b"gone@x", NOW - 1)
+    sweeper = TableSweeper(context)
 
     def busy(*_: object) -> int:
         raise LockTimeout("busy")
@@ -361,8 +361,8 @@ def test_locked_binding_is_counted_and_expired_in_next_sweep(child, monkeypatch)
     with monkeypatch.context() as patched:
         patched.setattr(process, "expire_bindings", busy)
         assert sweeper.remove_expired_bindings(NOW) == 0
-    assert child.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
-    assert child.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 0
+    assert context.tables.process_table.counter_total(counters.LOCK_TIMEOUTS) == 1
+    assert context.tables.process_table.counter_total(counters.USRLOC_LOCATION_EXPIRES) == 0
     assert sweeper.remove_expired_bindings(NOW) == 1
 
 
@@ -398,14 +398,14 @@ def test_queues_are_found_by_the_address_they_are_bound_to():
     assert read_proc_file(Path("/proc/nothing")) == "", "as on a machine without IPv6"
 
 
-def test_network_pipe_sees_queue_of_real_socket(child):
+def test_network_pipe_sees_queue_of_real_socket(context):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
         receiver.bind(("127.0.0.1", 0))
         listen = ListenSettings(udp=(Endpoint("127.0.0.1", receiver.getsockname()[1]),))
-        child.config = child.config.model_copy(update={"listen": listen})
-        gauge = SystemLoadSampler(child)
+        context.config = context.config.model_copy(update={"listen": listen})
+        gauge = SystemLoadSampler(context)
         gauge.tick(10.0)
-        pipes = child.tables.pipes
+        pipes = context.tables.pipes
         assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 10_000) == ADMITTED
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(bytes(1_000), receiver.getsockname())
@@ -416,21 +416,22 @@ def test_network_pipe_sees_queue_of_real_socket(child):
         assert pipes.check_request(b"busy", 100, ALGORITHM_NETWORK_LOAD, 11_200) == ADMITTED
 
 
-def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
+def test_ipv4_and_ipv6_queues_are_summed(context, tmp_path, monkeypatch):
     (queues := tmp_path / "udp").write_text(PROC_NET_UDP)
     monkeypatch.setattr("workers.timekeeper.load.PROC_NET_UDP_FILES", (queues, queues))
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
-    child.config = child.config.model_copy(update={"listen": listen})
-    child.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
-    SystemLoadSampler(child).tick(10.0)
+    context.config = context.config.model_copy(update={"listen": listen})
+    context.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
+    SystemLoadSampler(context).tick(10.0)
     assert (
-        child.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000) == REJECTED
+        context.tables.pipes.check_request(b"busy", 0x900, ALGORITHM_NETWORK_LOAD, 10_000)
+        == REJECTED
     )
 
 
-def test_feedback_pipes_get_their_drop_rate(child):
-    pipes = child.tables.pipes
-    gauge = SystemLoadSampler(child)
+def test_feedback_pipes_get_their_drop_rate(context):
+    pipes = context.tables.pipes
+    gauge = SystemLoadSampler(context)
     pipes.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
     pipes.check_request(b"strict", 50, ALGORITHM_CPU_FEEDBACK, 10_000)
     pipes.check_request(b"other", 50, ALGORITHM_SLOT_BASED_TAILDROP, 10_000)
@@ -439,12 +440,12 @@ def test_feedback_pipes_get_their_drop_rate(child):
     rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, 10_000)}
     assert rates == {b"calm": 0, b"strict": 500, b"other": 0}
     # as after a timekeeper restart
-    SystemLoadSampler(child).update_feedback_rate_limits(0.6, 11_000)
+    SystemLoadSampler(context).update_feedback_rate_limits(0.6, 11_000)
     dump = pipe_view.dump_pipe(pipes, b"strict", 11_000)
     assert dump.snapshot.drop_rate == 750
 
 
-def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
+def test_load_is_measured_per_second(context, tmp_path, monkeypatch):
     """The feedback controller takes one step per second, although queues are polled more often."""
     steps: list[tuple[int, float]] = []
     monkeypatch.setattr("workers.timekeeper.load.PROC_STAT_PATH", stat := tmp_path / "stat")
@@ -453,18 +454,20 @@ def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
         def update_feedback_rate_limits(self, load: float, now_ms: int) -> None:
             steps.append((now_ms, load))
 
-    gauge = Noting(child)
-    child.tables.pipes.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
+    gauge = Noting(context)
+    context.tables.pipes.check_request(b"calm", 90, ALGORITHM_CPU_FEEDBACK, 10_000)
     for tenth in range(100, 131, 2):
         busy = max(0, tenth - 116)  # busy from 11.6 s on
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
-    assert child.tables.pipes.arena.u64(pipe_view.at.CPU_LOAD_OFFSET) == 10_000
+    assert context.tables.pipes.arena.u64(pipe_view.at.CPU_LOAD_OFFSET) == 10_000
 
 
 @pytest.mark.parametrize("is_followed", [False, True])
-def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeypatch, is_followed):
+def test_new_calls_are_polled_each_iteration_and_rest_each_second(
+    context, monkeypatch, is_followed
+):
     def run_ticks(_: ChildProcessContext, tick: Callable[[float, int], int]) -> list[int]:
         return [tick(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
@@ -476,13 +479,13 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
     monkeypatch.setattr(process, "run_periodic_loop", run_ticks)
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
     often = [int(SOCKET_QUEUE_SAMPLE_INTERVAL_S * 1_000)] * 4
-    assert process.run(child) == (often if is_followed else [500, 1_000, 250, 1_000])
+    assert process.run(context) == (often if is_followed else [500, 1_000, 250, 1_000])
     assert (len(followed), swept) == (4, [(101.0, NOW * 1_000), (102.0, NOW * 1_000)])
 
 
-def test_unused_pipes_expire(child):
-    pipes = child.tables.pipes
-    gauge = SystemLoadSampler(child)
+def test_unused_pipes_expire(context):
+    pipes = context.tables.pipes
+    gauge = SystemLoadSampler(context)
     pipes.check_request(b"p", 1, ALGORITHM_SLOT_BASED_TAILDROP, 10_000)
     gauge.tick(20.0)
     assert pipes.pipe_count == 1
@@ -500,15 +503,15 @@ def test_cpu_time_of_process_is_read():
     assert cpu_time_ns(2**23) == 0  # larger than any PID
 
 
-def test_cpu_load_of_workers_and_of_all_processes(child):
-    slots = child.tables.process_table
+def test_cpu_load_of_workers_and_of_all_processes(context):
+    slots = context.tables.process_table
     for each in slots.occupied_rows():
         slots.release_row(each.row)
     for row, pid, role in ((16, 1_001, "udp worker 1"), (17, 1_002, "udp worker 2")):
         slots.claim_row(row, pid, role, 0)
     slots.claim_row(7, 1_003, "control", 0)
     used = dict.fromkeys([1_001, 1_002, 1_003], 0)
-    load = ProcessCpuSampler(child, used.__getitem__)
+    load = ProcessCpuSampler(context, used.__getitem__)
 
     def loads() -> list[int]:
         columns = (counters.LOAD, counters.LOAD1M, counters.LOAD10M, counters.LOAD_ALL)
@@ -545,17 +548,17 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
     assert loads()[::3] == [0, 25], "while there is no worker"
 
 
-def test_peak_memory_usage_is_retained(child):
+def test_peak_memory_usage_is_retained(context):
     load, row_counters, peaks = (
-        ProcessCpuSampler(child),
-        child.tables.process_table.counters(child.process_row),
+        ProcessCpuSampler(context),
+        context.tables.process_table.counters(context.process_row),
         [],
     )
     for second, before in enumerate((0, 1 << 40), 10):
         row_counters.set(counters.SHMEM_MAX_USED_SIZE, before)
         load.tick(float(second))
         peaks.append(row_counters.get(counters.SHMEM_MAX_USED_SIZE))
-    assert peaks == [child.tables.location.used_bytes, 1 << 40]
+    assert peaks == [context.tables.location.used_bytes, 1 << 40]
 
 
 # -- Returning memory to the system ---------------------------------------------------------------

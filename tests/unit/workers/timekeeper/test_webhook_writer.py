@@ -42,10 +42,10 @@ MANUAL_PAGE = Path(__file__).parents[4] / "docs" / "webhook.md"
 
 
 @pytest.fixture
-def timekeeper(child):
+def timekeeper(context):
     settings = WebhookSettings(url="http://127.0.0.1:1/", queue_bytes=MIN_FILE_BYTES)
-    child.config = child.config.model_copy(update={"webhook": settings})
-    timekeeper = EventHistoryWriter(child)
+    context.config = context.config.model_copy(update={"webhook": settings})
+    timekeeper = EventHistoryWriter(context)
     timekeeper.tick(0.0, NOW_MS)
     return timekeeper
 
@@ -77,13 +77,13 @@ def test_each_kind_has_the_fields_that_the_manual_names(timekeeper):
     assert event_by_type["call_failed"]["data"]["callee"] == "sip:" + BOB.decode()
 
 
-def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, timekeeper):
+def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(context, timekeeper):
     event = HistoryEvent(EventKind.REGISTERED, NOW_MS, ALICE)
     timekeeper.record_event(event)
     timekeeper.record_event(event)  # repeated by a process that was killed before acknowledging it
     timekeeper.record_event(event._replace(user=BOB, node=9))
     for later in (5, 6):
-        child.log.add_to_history(event._replace(at_ms=NOW_MS + later))
+        context.log.add_to_history(event._replace(at_ms=NOW_MS + later))
     timekeeper.tick(1.0, NOW_MS)
     assert [each["time"] * 1_000 - NOW_MS for each in webhook_events(timekeeper)] == [0, 5, 6]
 
@@ -92,10 +92,10 @@ def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, timekee
     ("failures", "types"),
     [(MAX_OUTBOX_OPEN_FAILURES, ["moved"]), (MAX_OUTBOX_OPEN_FAILURES + 1, [])],
 )
-def test_events_wait_limited_time_for_outbox_file(child, timekeeper, lines, failures, types):
+def test_events_wait_limited_time_for_outbox_file(context, timekeeper, lines, failures, types):
     # a previous version still holds the file
-    before, timekeeper = timekeeper, EventHistoryWriter(child)
-    child.log.add_to_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
+    before, timekeeper = timekeeper, EventHistoryWriter(context)
+    context.log.add_to_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
         (
             timekeeper.tick(OUTBOX_OPEN_RETRY_DELAY_S * number, NOW_MS),
@@ -108,29 +108,29 @@ def test_events_wait_limited_time_for_outbox_file(child, timekeeper, lines, fail
     assert sum("cannot queue webhook events reason=" in line for line in lines) == failures
 
 
-def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, timekeeper):
+def test_unavailable_history_delays_webhook_for_at_most_a_minute(context, timekeeper):
     timekeeper.webhook.outbox.close()
-    later, results = EventHistoryWriter(child), []
-    child.log.add_to_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
+    later, results = EventHistoryWriter(context), []
+    context.log.add_to_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
     for second in range(62):
         later.tick(float(second), NOW_MS)
         results.append(len(webhook_events(later)))
     assert results == [0] * 60 + [1] * 2
 
 
-def test_events_before_files_are_open_are_kept(child, timekeeper):
+def test_events_before_files_are_open_are_kept(context, timekeeper):
     """This happens in the timekeeper's first second, or while a previous version holds them."""
     timekeeper.close(), timekeeper.webhook.outbox.close()
-    timekeeper = EventHistoryWriter(child)
+    timekeeper = EventHistoryWriter(context)
     timekeeper.record_event(HistoryEvent(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
     timekeeper.tick(1.0, NOW_MS)
     assert [event["type"] for event in webhook_events(timekeeper)] == ["gateway_down"]
 
 
-def test_expiry_seen_by_several_nodes_is_reported_once(child, timekeeper):
+def test_expiry_seen_by_several_nodes_is_reported_once(context, timekeeper):
     for number in (7, 9):
-        node = child.config.node.model_copy(update={"id": number})
-        child.config = child.config.model_copy(update={"node": node})
+        node = context.config.node.model_copy(update={"id": number})
+        context.config = context.config.model_copy(update={"node": node})
         for kind in (EventKind.EXPIRED, EventKind.UNREGISTERED):
             timekeeper.record_event(HistoryEvent(kind, NOW_MS, ALICE))
     assert [event["type"] for event in webhook_events(timekeeper)] == [
@@ -140,7 +140,7 @@ def test_expiry_seen_by_several_nodes_is_reported_once(child, timekeeper):
     ]
 
 
-def test_flood_of_rejections_evicts_no_other_events(child, timekeeper):
+def test_flood_of_rejections_evicts_no_other_events(context, timekeeper):
     rejection = HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
     for number in range(MAX_REJECTED_REQUEST_EVENTS_PER_TICK):
         timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, b"%d@x" % number))
@@ -152,7 +152,7 @@ def test_flood_of_rejections_evicts_no_other_events(child, timekeeper):
     timekeeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
     assert len(webhook_events(timekeeper)) == 2 * MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     assert (
-        child.tables.process_table.counter_total(WEBHOOK_DROPPED)
+        context.tables.process_table.counter_total(WEBHOOK_DROPPED)
         == MAX_REJECTED_REQUEST_EVENTS_PER_TICK + 1
     )
     timekeeper.tick(1.0, NOW_MS)
@@ -164,33 +164,33 @@ VARIABLES = {"colour": "green", "size": "small"}
 
 
 @pytest.fixture
-def calls(child, config, log, tmp_path):
+def calls(context, config, log, tmp_path):
     """Yield a server that tracks dialogs and writes two variables into each CDR."""
     (directory := tmp_path / "calls").mkdir()
     dialog = {"enabled": True, "cdr_file": str(directory / "cdr"), "cdr_variables": [*VARIABLES]}
     dialog["capacity"] = 100
-    child.config = Config.model_validate(
+    context.config = Config.model_validate(
         {
             "node": config.node.model_copy(update={"runtime_dir": directory}).model_dump(),
             "dialog": dialog,
             "webhook": {"url": "http://127.0.0.1:1/", "queue_bytes": MIN_FILE_BYTES},
         }
     )
-    child.tables = open_shared_tables(child.config, log)
-    yield child
-    child.tables.close(clean=True)
+    context.tables = open_shared_tables(context.config, log)
+    yield context
+    context.tables.close(clean=True)
 
 
 class Node:
     """A worker's dialog tracker, with a timekeeper that queues call events."""
 
-    def __init__(self, child):
+    def __init__(self, context):
         self.history, self.tracker = (
-            EventHistoryWriter(child),
-            create_dialog_tracker(child, HybridClock()),
+            EventHistoryWriter(context),
+            create_dialog_tracker(context, HybridClock()),
         )
         self.tracker.store.set_time(NOW_MS)
-        self.timekeeper = DialogMaintenance(child, self.history)
+        self.timekeeper = DialogMaintenance(context, self.history)
 
     def call(self, is_answered=True, number=1):
         call = self.tracker.create(invite(number), b"s:1")
@@ -358,9 +358,9 @@ def test_only_active_node_reports_call(calls):
     assert results == [0, 0, 1, 1]
 
 
-def test_only_configured_event_types_are_queued(child, timekeeper):
-    settings = child.config.webhook.model_copy(update={"events": ("gateway_down",)})
-    child.config = child.config.model_copy(update={"webhook": settings})
+def test_only_configured_event_types_are_queued(context, timekeeper):
+    settings = context.config.webhook.model_copy(update={"events": ("gateway_down",)})
+    context.config = context.config.model_copy(update={"webhook": settings})
     for kind in EventKind:
         timekeeper.record_event(HistoryEvent(kind, NOW_MS, b"north", phrase=b"no answer"))
     assert [event["data"] for event in webhook_events(timekeeper)] == [
@@ -368,20 +368,20 @@ def test_only_configured_event_types_are_queued(child, timekeeper):
     ]
 
 
-def test_outbox_size_follows_queue_bytes(child, timekeeper):
-    path = child.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
+def test_outbox_size_follows_queue_bytes(context, timekeeper):
+    path = context.config.node.runtime_dir / WEBHOOK_OUTBOX_FILE
     assert MIN_FILE_BYTES <= path.stat().st_size < 2 * MIN_FILE_BYTES
     timekeeper.webhook.outbox.close()
-    child.config = with_setting(child.config, "webhook", "queue_bytes", 3 * MIN_FILE_BYTES)
-    EventHistoryWriter(child).webhook.tick(0.0)
+    context.config = with_setting(context.config, "webhook", "queue_bytes", 3 * MIN_FILE_BYTES)
+    EventHistoryWriter(context).webhook.tick(0.0)
     assert 3 * MIN_FILE_BYTES <= path.stat().st_size < 4 * MIN_FILE_BYTES
 
 
-def test_no_outbox_file_without_webhook_url(child, timekeeper):
-    child.config = child.config.model_copy(update={"webhook": WebhookSettings()})
-    timekeeper = EventHistoryWriter(child)
+def test_no_outbox_file_without_webhook_url(context, timekeeper):
+    context.config = context.config.model_copy(update={"webhook": WebhookSettings()})
+    timekeeper = EventHistoryWriter(context)
     timekeeper.tick(0.0, NOW_MS)
-    assert not (child.config.node.runtime_dir / "webhook.ring").exists()
+    assert not (context.config.node.runtime_dir / "webhook.ring").exists()
     assert timekeeper.webhook.is_ready, "the outbox is ready without a URL"
 
 

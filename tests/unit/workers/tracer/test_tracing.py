@@ -57,14 +57,14 @@ TIMESTAMP_NS = 1_766_300_000_123_456_789
 BYE = b"BYE sip:a SIP/2.0\r\nCall-ID: 1\r\n\r\n"
 
 
-def tap_of(child, ring: Inbox) -> TraceTap:
+def tap_of(context, ring: Inbox) -> TraceTap:
     selection = TraceSelector([Trace(2, "all", "udp:127.0.0.1:9")])
-    return TraceTap(ring, selection, (SERVER.sockaddr,), child.tables.process_table.counters(3))
+    return TraceTap(ring, selection, (SERVER.sockaddr,), context.tables.process_table.counters(3))
 
 
-def test_received_and_sent_messages_are_copied_in_order(child):
-    ring = child.tables.traced_messages
-    tap = tap_of(child, ring)
+def test_received_and_sent_messages_are_copied_in_order(context):
+    ring = context.tables.traced_messages
+    tap = tap_of(context, ring)
     phone = PHONE.sockaddr
     tap.trace_received(
         [
@@ -91,10 +91,10 @@ def test_received_and_sent_messages_are_copied_in_order(child):
     assert ring.pop_batch(1)[0][2] == times[2] - 10**9
 
 
-def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
+def test_unmatched_message_does_not_hide_later_ones_in_batch(context):
     ring, traffic = (
-        child.tables.traced_messages,
-        TrafficStats(child.tables.process_table.counters(3)),
+        context.tables.traced_messages,
+        TrafficStats(context.tables.process_table.counters(3)),
     )
     selection = TraceSelector([Trace(2, "one", STATUS_PAGE_COLLECTOR, caller="alice")])
     traffic.tap = TraceTap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
@@ -106,8 +106,8 @@ def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
     assert [(entry[1], entry[3]) for entry in ring.pop_batch(9)] == [(addresses, expected)] * 2
 
 
-def test_full_ring_drops_copies_without_blocking(child):
-    tap = tap_of(child, Inbox.create(None, 4_096))
+def test_full_ring_drops_copies_without_blocking(context):
+    tap = tap_of(context, Inbox.create(None, 4_096))
     tap.trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE * 20)] * 10)
     dropped = tap.counters.get(TRACE_DROPS)
     assert 0 < dropped == 10 - len(tap.tracer_inbox.pop_batch(10)) < 10
@@ -117,13 +117,13 @@ def test_full_ring_drops_copies_without_blocking(child):
     assert tap.counters.get(TRACE_DROPS) == dropped + 10
 
 
-def test_worker_follows_current_traces(child):
+def test_worker_follows_current_traces(context):
     """A call that matched earlier is still traced after another trace is added."""
-    traces, seen = child.tables.traces, []
+    traces, seen = context.tables.traces, []
     worker: Any = SimpleNamespace(internal_message_handlers={})
-    traffic = TrafficStats(child.tables.process_table.counters(3))
+    traffic = TrafficStats(context.tables.process_table.counters(3))
     worker.identity = SimpleNamespace(listeners=[SERVER])
-    follower = TraceTapInstaller(child, worker, traffic)
+    follower = TraceTapInstaller(context, worker, traffic)
     first = (
         b"INVITE sip:b@b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.2;branch=z9hG4bK1\r\nCall-ID: 1\r\n"
         b"From: <sip:alice@a>;tag=1\r\nTo: <sip:b@b>\r\nCSeq: 1 INVITE\r\n\r\n"
@@ -136,7 +136,7 @@ def test_worker_follows_current_traces(child):
         traces.write(encode_traces(expected))
         worker.internal_message_handlers[InternalMessage.TRACES_CHANGED](b"")
         traffic.count_received([(0, PHONE.sockaddr, TIMESTAMP_NS, data)])
-        seen.append([copy[0] for copy in child.tables.traced_messages.pop_batch(9)])
+        seen.append([copy[0] for copy in context.tables.traced_messages.pop_batch(9)])
     assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
     traces.write(encode_traces([all_of_it]))
     v6 = parse_address(b"2001:db8::1", 5060)
@@ -151,16 +151,16 @@ def test_worker_follows_current_traces(child):
         follower.update_tap()
         assert traffic.tap is tap, "nothing has changed since"
         traffic.count_received([(1, PHONE.sockaddr, TIMESTAMP_NS, BYE)])
-        ((_, addresses, _, _),) = child.tables.traced_messages.pop_batch(9)
+        ((_, addresses, _, _),) = context.tables.traced_messages.pop_batch(9)
         assert addresses == address.sockaddr + PHONE.sockaddr
 
 
 class World:
     """Tracer with helpers to send it commands."""
 
-    def __init__(self, child) -> None:
-        self.child = child
-        self.tracer = Tracer(child)
+    def __init__(self, context) -> None:
+        self.context = context
+        self.tracer = Tracer(context)
         self.now = time.monotonic()  # time of the iteration in which a command is processed
 
     def __enter__(self) -> Self:
@@ -171,18 +171,18 @@ class World:
             collector.close()
 
     def command(self, order: bytes) -> list[Trace]:
-        ring = self.child.tables.traced_messages
+        ring = self.context.tables.traced_messages
         ring.push(INTERNAL_MESSAGE_LISTENER_ID, b"", 0, order)
         self.tracer.run_iteration(self.now, 1_000_000)
-        return decode_traces(self.child.tables.traces.read())
+        return decode_traces(self.context.tables.traces.read())
 
     def tap(self, own: Address) -> TraceTap:
         """Return a worker's tap for the current traces."""
         traces, counters = (
-            decode_traces(self.child.tables.traces.read()),
-            self.child.tables.process_table,
+            decode_traces(self.context.tables.traces.read()),
+            self.context.tables.process_table,
         )
-        ring = self.child.tables.traced_messages
+        ring = self.context.tables.traced_messages
         return TraceTap(ring, TraceSelector(traces), (own.sockaddr,), counters.counters(3))
 
     def begin(self, name: str, collector: str, ends_at: int = 2_000) -> list[Trace]:
@@ -191,11 +191,11 @@ class World:
 
 
 @pytest.mark.parametrize("where", ["udp:127.0.0.1:9", STATUS_PAGE_COLLECTOR])
-def test_traces_begin_and_end(child, lines, where):
-    with World(child) as world:
-        child.tables.inbox(0).pop_batch(9)
+def test_traces_begin_and_end(context, lines, where):
+    with World(context) as world:
+        context.tables.inbox(0).pop_batch(9)
         assert [trace.number for trace in world.begin("one", where)] == [1]
-        messages = [data for *_, data in child.tables.inbox(0).pop_batch(9)]
+        messages = [data for *_, data in context.tables.inbox(0).pop_batch(9)]
         assert messages == [bytes((InternalMessage.TRACES_CHANGED,))], (
             "the worker is notified at once"
         )
@@ -204,10 +204,10 @@ def test_traces_begin_and_end(child, lines, where):
         assert len(traces) == bounds.MAX_CONCURRENT_SIP_TRACES
         assert len(world.command(b'{"end":"one"}')) == bounds.MAX_CONCURRENT_SIP_TRACES - 1
         # a restarted tracer continues the traces that need no connection
-        with World(child) as successor:
-            assert decode_traces(child.tables.traces.read()) == traces[1:]
+        with World(context) as successor:
+            assert decode_traces(context.tables.traces.read()) == traces[1:]
             successor.tracer.run_iteration(0.0, 2_000_000)
-        assert decode_traces(child.tables.traces.read()) == []
+        assert decode_traces(context.tables.traces.read()) == []
     assert "time limit reached" in lines[-1]
 
 
@@ -219,11 +219,11 @@ def test_traces_begin_and_end(child, lines, where):
         (parse_address(b"2001:db8::1", 5060), parse_address(b"2001:db8::2", 5062), 17),
     ],
 )
-def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, protocol):
+def test_copy_has_source_and_destination_but_no_credentials(context, own, phone, protocol):
     credentials = BYE.replace(b"\r\n\r\n", b"\r\nAuthorization: Digest a\r\n\r\n")
     ends = [phone.hostport, own.hostport]
-    child.config = with_setting(child.config, "node", "id", 12)
-    with hep.Collector("udp", 5.0) as collector, World(child) as world:
+    context.config = with_setting(context.config, "node", "id", 12)
+    with hep.Collector("udp", 5.0) as collector, World(context) as world:
         for name, where in (
             ("a", STATUS_PAGE_COLLECTOR),
             ("b", f"udp:127.0.0.1:{collector.port}"),
@@ -242,21 +242,21 @@ def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, p
     )
     assert received.direction == f"{to} -> {source}"
     traced_messages = TracedMessageStore.open_shared(
-        str(child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
+        str(context.config.node.runtime_dir / TRACED_MESSAGES_FILE)
     ).messages_for_call(b"1", 9)
     assert traced_messages[0] == (TIMESTAMP_NS // 1_000, *ends, b"1", redacted)
     assert [message[1:3] for message in traced_messages] == [(*ends,), (*ends[::-1],)]
-    assert child.tables.process_table.counters(child.process_row).get(TRACED) == 2
+    assert context.tables.process_table.counters(context.process_row).get(TRACED) == 2
 
 
-def test_configured_trace_never_expires(child):
+def test_configured_trace_never_expires(context):
     """Copies that no collector receives are counted."""
-    with World(child) as world:
+    with World(context) as world:
         world.begin("for ever", f"udp:127.0.0.1:{free_port()}", ends_at=0)
         world.tap(SERVER).trace_received([(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * 3)
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
-        assert [trace.name for trace in decode_traces(child.tables.traces.read())] == ["for ever"]
-        assert child.tables.process_table.counter_total(TRACE_DROPS) == 2
+        assert [trace.name for trace in decode_traces(context.tables.traces.read())] == ["for ever"]
+        assert context.tables.process_table.counter_total(TRACE_DROPS) == 2
         world.tap(SERVER).trace_received(
             [(0, PHONE.sockaddr, TIMESTAMP_NS, BYE)] * MESSAGES_PER_BATCH
         )
@@ -265,11 +265,11 @@ def test_configured_trace_never_expires(child):
 
 
 @pytest.mark.parametrize(("hours", "expected"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
-def test_traced_messages_are_kept_as_long_as_the_history(child, hours, expected):
-    child.config = with_setting(child.config, "control", "history_hours", hours)
+def test_traced_messages_are_kept_as_long_as_the_history(context, hours, expected):
+    context.config = with_setting(context.config, "control", "history_hours", hours)
     memory, path = (
-        TracedMessageRecorder(child),
-        child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
+        TracedMessageRecorder(context),
+        context.config.node.runtime_dir / TRACED_MESSAGES_FILE,
     )
     now, results = 1_766_300_000, []
     for message in (BYE, BYE.replace(b"sip:a", b"sip:" + b"a" * 5_000)):
@@ -280,13 +280,13 @@ def test_traced_messages_are_kept_as_long_as_the_history(child, hours, expected)
     assert results == expected
 
 
-def test_disabling_history_stops_storing_traced_messages(child):
+def test_disabling_history_stops_storing_traced_messages(context):
     memory, path = (
-        TracedMessageRecorder(child),
-        child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
+        TracedMessageRecorder(context),
+        context.config.node.runtime_dir / TRACED_MESSAGES_FILE,
     )
     for iteration, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
-        child.config = with_setting(child.config, "control", "history_hours", hours)
+        context.config = with_setting(context.config, "control", "history_hours", hours)
         memory.tick(100.0 * iteration, 1_766_300_000)
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, 1_766_300_000_000_000, BYE)
         assert path.exists() == is_kept
@@ -296,14 +296,14 @@ def test_disabling_history_stops_storing_traced_messages(child):
 @pytest.mark.parametrize(
     ("is_held", "expected", "logged_count"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)]
 )
-def test_unavailable_message_file_is_retried(child, lines, is_held, expected, logged_count):
+def test_unavailable_message_file_is_retried(context, lines, is_held, expected, logged_count):
     """A previous tracer may still hold the file; a corrupt file is discarded."""
-    path, results = child.config.node.runtime_dir / TRACED_MESSAGES_FILE, []
+    path, results = context.config.node.runtime_dir / TRACED_MESSAGES_FILE, []
     TracedMessageStore.create(str(path), 0).close()
     before = TracedMessageStore.open_exclusive(str(path))
     if not is_held:
         before.close(), path.write_bytes(b"half of it")
-    memory = TracedMessageRecorder(child)
+    memory = TracedMessageRecorder(context)
     for now in (1.0, 5.0, 11.0):
         memory.tick(now, 1_766_300_000)
         memory.store_message(PHONE.sockaddr, SERVER.sockaddr, TIMESTAMP_NS // 1_000, BYE)
@@ -315,19 +315,19 @@ def test_unavailable_message_file_is_retried(child, lines, is_held, expected, lo
     ) == (expected, logged_count)
 
 
-def test_reload_changes_collector_of_configured_trace(child):
+def test_reload_changes_collector_of_configured_trace(context):
     def traced() -> list[tuple[str, str]]:
         return [
-            (trace.name, trace.collector) for trace in decode_traces(child.tables.traces.read())
+            (trace.name, trace.collector) for trace in decode_traces(context.tables.traces.read())
         ]
 
-    with World(child) as world:
+    with World(context) as world:
         for expected in ("udp:127.0.0.1:9", "udp:127.0.0.1:10", None, "udp:127.0.0.1:9"):
-            candidate = copy.copy(child)
-            candidate.config = child.config.model_copy(
+            candidate = copy.copy(context)
+            candidate.config = context.config.model_copy(
                 update={"trace": TraceSettings(hep=expected)}
             )
-            commit, child.config = child.prepare_reload(candidate), candidate.config
+            commit, context.config = context.prepare_reload(candidate), candidate.config
             commit()
             assert traced() == ([(CONFIG_FILE_TRACE_NAME, expected)] if expected else [])
         world.command(b'{"on":false}')
@@ -335,7 +335,7 @@ def test_reload_changes_collector_of_configured_trace(child):
         world.command(b'{"on":true}')
         assert len(traced()) == 1
         world.command(b'{"on":false}')
-        child.prepare_reload(child)()
+        context.prepare_reload(context)()
         assert len(traced()) == 1, "the configuration file re-enables the trace"
 
 
@@ -348,69 +348,69 @@ def test_reload_changes_collector_of_configured_trace(child):
         ([b"false"], True, True),
     ],
 )
-def test_disabled_trace_stays_disabled_after_tracer_crash(child, commands, reloads, is_on):
+def test_disabled_trace_stays_disabled_after_tracer_crash(context, commands, reloads, is_on):
     """A reload while no tracer is running enables it again."""
-    child.config = with_setting(child.config, "trace", "hep", "udp:127.0.0.1:9")
-    with World(child) as world:
+    context.config = with_setting(context.config, "trace", "hep", "udp:127.0.0.1:9")
+    with World(context) as world:
         for order in commands:
             world.command(b'{"on":%b}' % order)
     (
-        child.config_reload_state.propose_new_config(),
-        child.config_reload_state.commit_or_abort_reload(should_commit=reloads),
+        context.config_reload_state.propose_new_config(),
+        context.config_reload_state.commit_or_abort_reload(should_commit=reloads),
     )
     for _ in range(2):
         # as at the start of every process
-        ConfigReloadApplier(child.config_reload_state, child.process_row)
-        with World(child):
-            assert len(decode_traces(child.tables.traces.read())) == is_on
+        ConfigReloadApplier(context.config_reload_state, context.process_row)
+        with World(context):
+            assert len(decode_traces(context.tables.traces.read())) == is_on
 
 
 @pytest.mark.parametrize("is_requested", [True, False])
-def test_collector_connection_is_closed_when_trace_ends(child, is_requested):
+def test_collector_connection_is_closed_when_trace_ends(context, is_requested):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
-        child.config = with_setting(child.config, "trace", "hep", None if is_requested else url)
-        with World(child) as world:
+        context.config = with_setting(context.config, "trace", "hep", None if is_requested else url)
+        with World(context) as world:
             world.begin("one", url if is_requested else STATUS_PAGE_COLLECTOR)
             collector, *_ = world.tracer._collectors.values()
             with listener.accept()[0] as connection:
-                child.prepare_reload(child)()  # a reload leaves it connected
+                context.prepare_reload(context)()  # a reload leaves it connected
                 world.command(b'{"end":"one"}' if is_requested else b'{"on":false}')
                 assert (collector.sock, connection.recv(9)) == (None, b"")
 
 
-def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
+def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(context):
     numbers = []
-    with World(child) as world:
+    with World(context) as world:
         world.begin("stays", STATUS_PAGE_COLLECTOR)
         for _ in range(TRACE_MASK_BIT_COUNT + 1):
             numbers.append(world.begin("goes", STATUS_PAGE_COLLECTOR)[1].number)
             world.command(b'{"end":"goes"}')
         world.begin("last", STATUS_PAGE_COLLECTOR)
     assert numbers == [*range(2, TRACE_MASK_BIT_COUNT + 1), 2, 3]
-    assert World(child).begin("of a successor", STATUS_PAGE_COLLECTOR)[2].number == 5
+    assert World(context).begin("of a successor", STATUS_PAGE_COLLECTOR)[2].number == 5
 
 
-def test_copy_goes_to_matching_traces_and_expires(child, lines):
+def test_copy_goes_to_matching_traces_and_expires(context, lines):
     addresses, path = (
         SERVER.sockaddr + PHONE.sockaddr,
-        child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
+        context.config.node.runtime_dir / TRACED_MESSAGES_FILE,
     )
-    with socket.create_server(("127.0.0.1", 0)) as listener, World(child) as world:
+    with socket.create_server(("127.0.0.1", 0)) as listener, World(context) as world:
         collector_uri = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
         world.begin("one", STATUS_PAGE_COLLECTOR), world.begin("two", collector_uri)
         assert f"trace started name=two collector={collector_uri}" in lines[-1]
         for bit in (1, 3):
-            child.tables.traced_messages.push(1 << bit, addresses, 1_000_000_000_000, BYE)
+            context.tables.traced_messages.push(1 << bit, addresses, 1_000_000_000_000, BYE)
         with listener.accept()[0] as two:
             world.command(b'{"end":"someone"}')
-            with World(child):  # a restarted tracer does not have this connection
-                assert [trace.name for trace in decode_traces(child.tables.traces.read())] == [
+            with World(context):  # a restarted tracer does not have this connection
+                assert [trace.name for trace in decode_traces(context.tables.traces.read())] == [
                     "one"
                 ]
             world.command(b'{"end":"two"}')
             assert 'trace ended name=two reason="stopped by command"' in lines[-1]
-            assert (two.recv(9), child.tables.process_table.counter_total(TRACED)) == (b"", 1)
+            assert (two.recv(9), context.tables.process_table.counter_total(TRACED)) == (b"", 1)
         for wall_ms, expected in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
             assert (
@@ -420,7 +420,7 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
         assert wait_ms == IDLE_SLEEP_MS
 
 
-def test_buffer_for_stalled_collector_is_limited(child):
+def test_buffer_for_stalled_collector_is_limited(context):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         collector = create_trace_collector(
             Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
@@ -566,8 +566,8 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
         assert requester.trace_end_reason == "the collector closed the connection"
 
 
-def test_trace_without_listener_ends_after_five_seconds(child, lines):
-    with World(child) as world:
+def test_trace_without_listener_ends_after_five_seconds(context, lines):
+    with World(context) as world:
         world.now = 500.0
         world.begin("one", f"tcp:127.0.0.1:{free_port()}")
         while world.command(b'{"end":"someone"}') and world.now < 2_000:

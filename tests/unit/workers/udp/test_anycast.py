@@ -32,11 +32,11 @@ def anycast_router_at(world: World, mailbox: Mailbox, number: int = 2) -> Anycas
     """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
-    child: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
+    context: Any = SimpleNamespace(config=config, clusterer_mailbox=mailbox)
     process_table = SimpleNamespace(counters=lambda _row: world.counters)
-    child.tables, child.process_row = SimpleNamespace(process_table=process_table), 0
+    context.tables, context.process_row = SimpleNamespace(process_table=process_table), 0
     world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
-    siblings = setup_anycast_router(child, world.worker)
+    siblings = setup_anycast_router(context, world.worker)
     assert (
         world.worker.internal_message_handlers[ANYCAST_COPY_MESSAGE_TYPE]
         == siblings.on_message_broadcast_by_peer

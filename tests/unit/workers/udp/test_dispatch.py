@@ -130,50 +130,52 @@ def test_call_mapped_to_unused_worker_position_stays_local():
 # -- Internal messages reach the worker's inbox or are rejected -----------------------------------
 
 
-def test_internal_message_wakes_sleeping_worker(child):
-    child.inbox_eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in child.tables.inboxes]
-    assert child.tables.inbox(1).request_wakeup()
-    assert send_internal_message(child, 1, 3, b"do it")
-    assert os.eventfd_read(child.inbox_eventfds[1]) == 1
-    assert child.tables.inbox(1).pop_batch(10) == [
+def test_internal_message_wakes_sleeping_worker(context):
+    context.inbox_eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in context.tables.inboxes]
+    assert context.tables.inbox(1).request_wakeup()
+    assert send_internal_message(context, 1, 3, b"do it")
+    assert os.eventfd_read(context.inbox_eventfds[1]) == 1
+    assert context.tables.inbox(1).pop_batch(10) == [
         (INTERNAL_MESSAGE_LISTENER_ID, b"", 0, b"\x03do it")
     ]
-    for fd in child.inbox_eventfds:
+    for fd in context.inbox_eventfds:
         os.close(fd)
 
 
-def test_internal_message_goes_to_owner_of_call(child):
+def test_internal_message_goes_to_owner_of_call(context):
     for call_id in (b"a@b", b"c", b"d-e-f"):
-        owner = child.tables.shards.owning_worker(hash_call_id(call_id))
-        assert send_to_worker_of_call(child, call_id, 1, call_id)
-        assert [data for *_, data in child.tables.inbox(owner).pop_batch(10)] == [b"\x01" + call_id]
+        owner = context.tables.shards.owning_worker(hash_call_id(call_id))
+        assert send_to_worker_of_call(context, call_id, 1, call_id)
+        assert [data for *_, data in context.tables.inbox(owner).pop_batch(10)] == [
+            b"\x01" + call_id
+        ]
 
 
-def test_full_inbox_rejects_message(child):
+def test_full_inbox_rejects_message(context):
     sent = 0
-    while send_internal_message(child, 0, 1, b"x" * 60_000):
+    while send_internal_message(context, 0, 1, b"x" * 60_000):
         sent += 1
     assert 60 < sent < 80
-    assert child.tables.process_table.counter_total(ids.INBOX_FULL) == 1
+    assert context.tables.process_table.counter_total(ids.INBOX_FULL) == 1
 
 
-def test_broadcast_reaches_all_workers(child):
+def test_broadcast_reaches_all_workers(context):
     for index in (0, 1):
-        child.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
-    child.tables.worker_table.increment_version()
-    broadcast_to_workers(child, 1, b"news")
-    assert [child.tables.inbox(index).pop_batch(9)[0][-1] for index in (0, 1)] == [b"\1news"] * 2
-    while send_internal_message(child, 0, 1, bytes(60_000)):
+        context.tables.worker_table.init_slot(index, 2, WorkerCommand.DRAIN)
+    context.tables.worker_table.increment_version()
+    broadcast_to_workers(context, 1, b"news")
+    assert [context.tables.inbox(index).pop_batch(9)[0][-1] for index in (0, 1)] == [b"\1news"] * 2
+    while send_internal_message(context, 0, 1, bytes(60_000)):
         pass
-    broadcast_to_workers(child, 1, bytes(60_000))
-    assert len(child.tables.inbox(1).pop_batch(9)) == 1, (
+    broadcast_to_workers(context, 1, bytes(60_000))
+    assert len(context.tables.inbox(1).pop_batch(9)) == 1, (
         "although the previous worker's inbox is full"
     )
 
 
-def test_worker_started_after_sender_receives_messages(child):
+def test_worker_started_after_sender_receives_messages(context):
     """The worker's files are mapped on demand."""
-    index, directory, tables = 5, child.config.node.runtime_dir, child.tables
+    index, directory, tables = 5, context.config.node.runtime_dir, context.tables
     inbox = Inbox.create(str(directory / inbox_file_name(index)), 65_536)
     draining_calls = DrainingWorkerCalls.create(str(directory / draining_calls_file_name(index)))
     for slot in (0, index):  # the first has no draining calls
@@ -182,13 +184,13 @@ def test_worker_started_after_sender_receives_messages(child):
     draining_calls.add(hash_call_id(b"old"))
     assert [tables.inboxes[index], tables.draining_calls[index]] == [None, None]
     for number in (1, 2):
-        assert send_internal_message(child, index, number, b"errand")
-        assert send_to_worker_of_call(child, b"old", number, b"call")
+        assert send_internal_message(context, index, number, b"errand")
+        assert send_to_worker_of_call(context, b"old", number, b"call")
     messages = [data for *_, data in inbox.pop_batch(9)]
     assert messages == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
     assert None not in (tables.inboxes[index], tables.draining_calls[index]), "each is mapped once"
-    assert not send_internal_message(child, CLUSTERER_PSEUDO_WORKER_INDEX, 1, b"there is none")
-    streams = WorkerDispatcher(child)
+    assert not send_internal_message(context, CLUSTERER_PSEUDO_WORKER_INDEX, 1, b"there is none")
+    streams = WorkerDispatcher(context)
     streams.refresh_draining_workers()
     phone = parse_address(b"192.0.2.1", 5060)
     streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER_ID, phone, 9, b"BYE")
@@ -204,10 +206,10 @@ def test_worker_started_after_sender_receives_messages(child):
     assert counted == [10 - lost, lost]
 
 
-def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
-    deliveries = RetryingInboxSender(child)
-    inbox = child.tables.inbox(0)
-    while send_internal_message(child, 0, 1, b"x" * 60_000):
+def test_messages_rejected_by_full_inbox_are_retried_in_order(context):
+    deliveries = RetryingInboxSender(context)
+    inbox = context.tables.inbox(0)
+    while send_internal_message(context, 0, 1, b"x" * 60_000):
         pass
     for number in range(3):
         deliveries.send(0, 2, b"%d" % number + b"x" * 60_000)
@@ -215,7 +217,9 @@ def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
     deliveries.send(0, 2, b"3")  # this one would fit
     now = time.monotonic()
     deliveries.retry_pending(now)
-    assert [data for *_, data in child.tables.inbox(1).pop_batch(10)] == [b"\x02for another worker"]
+    assert [data for *_, data in context.tables.inbox(1).pop_batch(10)] == [
+        b"\x02for another worker"
+    ]
     assert len(deliveries.pending_messages) == 4
     inbox.pop_batch(1_000)
     deliveries.retry_pending(now)
@@ -223,21 +227,21 @@ def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
     assert not deliveries.pending_messages
 
 
-def test_expired_messages_are_not_retried(child):
-    deliveries, big = RetryingInboxSender(child), b"x" * 60_000
-    while send_internal_message(child, 0, 1, b"x" * 60_000):
+def test_expired_messages_are_not_retried(context):
+    deliveries, big = RetryingInboxSender(context), b"x" * 60_000
+    while send_internal_message(context, 0, 1, b"x" * 60_000):
         pass
     for _ in range(MAX_MESSAGES_AWAITING_RETRY + 1):
         deliveries.send(0, 2, big)
     assert len(deliveries.pending_messages) == MAX_MESSAGES_AWAITING_RETRY
     # a retry does not extend the deadline
     deliveries.retry_pending(deliveries.pending_messages[0][0] - 0.001)
-    child.tables.inbox(0).pop_batch(1_000)
+    context.tables.inbox(0).pop_batch(1_000)
     deliveries.pending_messages.append((time.monotonic() + 60, 0, 3, b"later"))
     deliveries.retry_pending(time.monotonic() + 3)
     assert not deliveries.pending_messages
-    assert [data for *_, data in child.tables.inbox(0).pop_batch(9)] == [b"\3later"]
-    lost = child.tables.process_table.counter_total(ids.INBOX_FULL)
+    assert [data for *_, data in context.tables.inbox(0).pop_batch(9)] == [b"\3later"]
+    lost = context.tables.process_table.counter_total(ids.INBOX_FULL)
     assert lost == 1 + MAX_MESSAGES_AWAITING_RETRY + 1
 
 
@@ -267,7 +271,7 @@ def test_draining_worker_keeps_calls_it_sent_requests_in():
 
 
 @pytest.mark.parametrize("message_kind", ["lookup", "internal message", "datagram"])
-def test_message_survives_a_descheduled_lock_holder(child, monkeypatch, message_kind):
+def test_message_survives_a_descheduled_lock_holder(context, monkeypatch, message_kind):
     def hold_lock() -> None:
         inbox.arena.lock(layout.HEADER_BYTES)
         os.eventfd_write(is_held, 1)
@@ -275,16 +279,16 @@ def test_message_survives_a_descheduled_lock_holder(child, monkeypatch, message_
         inbox.arena.unlock(layout.HEADER_BYTES)
 
     monkeypatch.setattr("proxy.shm.inbox.LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
-    inbox = child.tables.inboxes[1] = Inbox.create(None, 4_096)
+    inbox = context.tables.inboxes[1] = Inbox.create(None, 4_096)
     is_held = os.eventfd(0)
     holder = spawn(hold_lock)
     os.eventfd_read(is_held)
     if message_kind == "lookup":
         Mailbox(inbox, is_held).put(b"query")
     elif message_kind == "internal message":
-        send_internal_message(child, 1, 3, b"result")
+        send_internal_message(context, 1, 3, b"result")
     else:
-        counters = child.tables.process_table.counters(0)
+        counters = context.tables.process_table.counters(0)
         dispatcher = CallDispatcher(0, ShardTable.create(None, 2), [None, inbox], [], counters)
         for number in range(20):
             if dispatcher.pass_to_owner_worker(

@@ -34,9 +34,9 @@ REGISTER = (
 class Harness:
     """Phones behind one NAT and the pinger of worker 0 of two."""
 
-    def __init__(self, child: ChildProcessContext, world: World) -> None:
-        child.index, child.process_row = 0, 3
-        self.child, self.world = child, world
+    def __init__(self, context: ChildProcessContext, world: World) -> None:
+        context.index, context.process_row = 0, 3
+        self.context, self.world = context, world
         for n in range(PHONES):
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
         self.traffic = TrafficStats(world.counters)
@@ -44,7 +44,7 @@ class Harness:
             dispatcher=SimpleNamespace(keepalive_responses=None), traffic_stats=self.traffic
         )
         self.dispatch = loop.dispatcher
-        self.pinger = NatPinger(child, world.worker, loop)
+        self.pinger = NatPinger(context, world.worker, loop)
 
     def pinged(self, seconds: int = INTERVAL) -> int:
         """Advance time by `seconds` and return the number of pings sent."""
@@ -63,12 +63,12 @@ class Harness:
 
 
 @pytest.fixture
-def harness(child: ChildProcessContext, tmp_path_factory: pytest.TempPathFactory) -> Harness:
-    return Harness(child, World(tmp_path_factory.mktemp("world")))
+def harness(context: ChildProcessContext, tmp_path_factory: pytest.TempPathFactory) -> Harness:
+    return Harness(context, World(tmp_path_factory.mktemp("world")))
 
 
 def test_worker_pings_its_share_until_it_has_handed_over(harness):
-    worker_table = harness.child.tables.worker_table
+    worker_table = harness.context.tables.worker_table
     harness.pinged()
     assert 0 < harness.pinged() < PHONES
     worker_table.set_command(1, WorkerCommand.NO_WORKER)
@@ -82,19 +82,19 @@ def test_worker_pings_its_share_until_it_has_handed_over(harness):
 
 def test_two_workers_ping_each_phone_once_between_them(harness):
     results = []
-    for harness.child.index in (0, 1):
+    for harness.context.index in (0, 1):
         harness.pinged()
         results.append(harness.pinged())
     assert (sum(results), 0 in results) == (PHONES, False)
 
 
 def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(harness):
-    tables, worker, harness.child.index = harness.child.tables, harness.world.worker, 1
+    tables, worker, harness.context.index = harness.context.tables, harness.world.worker, 1
     tables.worker_table.set_command(0, WorkerCommand.NO_WORKER)
     tables.worker_table.increment_version(), tables.shards.distribute_shards([1])
     worker.identity = ServerIdentity([address("192.0.2.200:5060"), *harness.world.listeners], ())
-    harness.child.listeners = harness.world.listeners
-    worker.registrar.rules = build_registrar_rules(harness.child)
+    harness.context.listeners = harness.world.listeners
+    worker.registrar.rules = build_registrar_rules(harness.context)
     harness.pinged()
     assert (harness.pinged(), harness.listeners) == (PHONES, {1})
     assert harness.pinger.ping_scheduler.location_editor.rules is worker.registrar.rules
@@ -113,15 +113,15 @@ def test_worker_without_shards_sends_no_pings(harness):
     worker.identity = ServerIdentity([address("192.0.2.200:5060")], ())  # as after a reload
     assert harness.pinged() == 0
     worker.identity = identity
-    harness.child.tables.shards.distribute_shards([1])
+    harness.context.tables.shards.distribute_shards([1])
     assert harness.pinged() == 0
 
 
 @pytest.mark.parametrize(("interval", "rounds"), [(15, 4), (60, 1), (0, 0)])
 def test_ping_interval_follows_settings(harness, interval, rounds):
-    harness.child.config = with_setting(harness.child.config, "nat", "ping", interval)
-    harness.child.tables.worker_table.set_command(1, WorkerCommand.NO_WORKER)
-    harness.child.tables.worker_table.increment_version()
+    harness.context.config = with_setting(harness.context.config, "nat", "ping", interval)
+    harness.context.tables.worker_table.set_command(1, WorkerCommand.NO_WORKER)
+    harness.context.tables.worker_table.increment_version()
     harness.pinged(60)
     assert harness.pinged(60) == rounds * PHONES
     assert (harness.dispatch.keepalive_responses is None) == (interval == 0), (
@@ -131,12 +131,12 @@ def test_ping_interval_follows_settings(harness, interval, rounds):
 
 @pytest.mark.parametrize(("anycast", "marker"), [(False, b""), (True, b";node=17")])
 def test_anycast_nodes_mark_their_pings(harness, anycast, marker):
-    cluster = harness.child.config.cluster.model_copy(update={"anycast": anycast})
-    config = with_setting(harness.child.config, "node", "id", 17)
-    harness.child.config = config.model_copy(update={"cluster": cluster})
+    cluster = harness.context.config.cluster.model_copy(update={"anycast": anycast})
+    config = with_setting(harness.context.config, "node", "id", 17)
+    harness.context.config = config.model_copy(update={"cluster": cluster})
     harness.pinged(1)
-    harness.child.listeners = [address("192.0.2.1:5060")]
-    (via,) = build_server_identity(harness.child).via_prefixes
+    harness.context.listeners = [address("192.0.2.1:5060")]
+    (via,) = build_server_identity(harness.context).via_prefixes
     assert (harness.pinger.ping_scheduler.via_node_parameter, b";node=17" in via) == (
         marker,
         anycast,
@@ -147,7 +147,7 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
     assert harness.pinged(2 * INTERVAL) == harness.world.count("sipherd:nat_pings")
     harness.dispatch.keepalive_responses = [*harness.keepalive_responses[-3:], 481 << 32 | 7]
     harness.pinged(1)
-    own, other = (harness.child.tables.inbox(index).pop_batch(9) for index in (0, 1))
+    own, other = (harness.context.tables.inbox(index).pop_batch(9) for index in (0, 1))
     assert own == []
     assert [data for *_, data in other] == [bytes((InternalMessage.NAT_PING_RESPONSES, 7, 0, 0, 0))]
     assert harness.world.count("core:rcv_replies") == 4
@@ -156,12 +156,12 @@ def test_response_to_other_workers_ping_is_forwarded(harness):
         for code in (200, 481)
     ]
     assert codes == [3, 1]
-    harness.dispatch.keepalive_responses, harness.child.index = (
+    harness.dispatch.keepalive_responses, harness.context.index = (
         list(range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)),
         1,
     )
     harness.pinged(1)
-    messages = [data[1:] for *_, data in harness.child.tables.inbox(0).pop_batch(9)]
+    messages = [data[1:] for *_, data in harness.context.tables.inbox(0).pop_batch(9)]
     assert array("I", b"".join(messages)).tolist() == list(
         range(1 << 20, (1 << 20) + PING_RESPONSES_PER_IPC_MESSAGE + 9)
     )

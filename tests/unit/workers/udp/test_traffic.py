@@ -121,8 +121,8 @@ def test_every_component_count_has_a_counter_of_its_own():
     assert {column for column, _ in TRANSACTION_COUNTERS} == set(range(2, 1 + max(TransactionStat)))
 
 
-def test_differences_are_added_and_gauges_set(child):
-    slots = child.tables.process_table
+def test_differences_are_added_and_gauges_set(context):
+    slots = context.tables.process_table
     layer, faults = TransactionLayer(TimerConfig(), 100), LocationErrorCounts()
     resolver = DnsResolver(hosts_file="/dev/null")
     tallies = WorkerCounterPublisher(slots.counters(3), layer, resolver, faults, [])
@@ -171,7 +171,7 @@ def test_drop_count_handles_kernel_counter_wraparound(counters):
     assert counts == [14, 21, 2**30 + 25]
 
 
-def test_receive_drops_are_read_from_socket(child):
+def test_receive_drops_are_read_from_socket(context):
     with (
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver,
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender,
@@ -180,13 +180,13 @@ def test_receive_drops_are_read_from_socket(child):
         receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         layer = TransactionLayer(TimerConfig(), 100)
         tallies = WorkerCounterPublisher(
-            child.tables.process_table.counters(3),
+            context.tables.process_table.counters(3),
             layer,
             DnsResolver(hosts_file="/dev/null"),
             LocationErrorCounts(),
             [DatagramSocket(receiver.fileno(), 0)],
         )
-        slots, row = child.tables.process_table, child.tables.process_table.counters(3)
+        slots, row = context.tables.process_table, context.tables.process_table.counters(3)
         row.set(ids.RECEIVE_DROPS, 7)  # from the sockets of a previous worker in this row
         assert tallies.start_counting_kernel_drops(None) == -7
         for _ in range(50):

@@ -112,12 +112,12 @@ V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
 @pytest.mark.parametrize(
     ("listeners", "record_types"), [([V4], ["A"]), ([V6], ["AAAA"]), ([V6, V4, V4], ["A", "AAAA"])]
 )
-def test_resolver_queries_only_address_families_of_listeners(listeners, record_types, child):
+def test_resolver_queries_only_address_families_of_listeners(listeners, record_types, context):
     server = DnsServer()
     settings = Settings.model_validate({"nameservers": [server.address], "timeout_seconds": 0.5})
-    child.config = child.config.model_copy(update={"resolver": settings})
-    child.listeners = listeners
-    resolver = create_resolver(child, lambda fd, readable, writable: None)
+    context.config = context.config.model_copy(update={"resolver": settings})
+    context.listeners = listeners
+    resolver = create_resolver(context, lambda fd, readable, writable: None)
     with server.socket:
         resolver.resolve(b"gw.example.net", 5060, b"", lambda located: None)
         server.socket.settimeout(20)
@@ -127,23 +127,25 @@ def test_resolver_queries_only_address_families_of_listeners(listeners, record_t
     assert sorted(kind for _, kind in server.queries) == record_types
 
 
-def test_the_resolver_knows_each_name_server_and_each_transport(child):
-    child.config = with_setting(child.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"])
-    child.stream_tables = SimpleNamespace(
+def test_the_resolver_knows_each_name_server_and_each_transport(context):
+    context.config = with_setting(
+        context.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"]
+    )
+    context.stream_tables = SimpleNamespace(
         listen_addresses=[address_with_transport(V4, transport) for transport in (TLS, TCP)]
     )
-    resolver = create_resolver(child, lambda fd, readable, writable: None)
+    resolver = create_resolver(context, lambda fd, readable, writable: None)
     assert resolver._nameservers == ["127.0.0.2", "127.0.0.3"]
     assert resolver._transports == (UDP, TCP, TLS)
 
 
-def test_host_name_is_recognized_as_local(child, monkeypatch):
+def test_host_name_is_recognized_as_local(context, monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "Edge.example.net")
-    child.listeners = [V4]
-    assert build_server_identity(child).is_ours(parse_uri(b"sip:edge.example.net"))
+    context.listeners = [V4]
+    assert build_server_identity(context).is_ours(parse_uri(b"sip:edge.example.net"))
 
 
-def test_the_registrar_follows_its_settings(child):
+def test_the_registrar_follows_its_settings(context):
     from workers.settings.registrar_rules import build_registrar_rules
 
     registrar = {
@@ -154,7 +156,7 @@ def test_the_registrar_follows_its_settings(child):
         "cseq_delay": 3,
         "match_call_id": True,
     }
-    defaults = build_registrar_rules(child)
+    defaults = build_registrar_rules(context)
     assert (defaults.cseq_delay, defaults.rejects_too_brief, defaults.accepts_path) == (
         20,
         True,
@@ -162,20 +164,20 @@ def test_the_registrar_follows_its_settings(child):
     )
     assert (defaults.requires_path_support, defaults.match_call_id) == (False, False)
     settings = RegistrarSettings.model_validate(registrar)
-    child.config = child.config.model_copy(update={"registrar": settings})
-    rules = build_registrar_rules(child)
+    context.config = context.config.model_copy(update={"registrar": settings})
+    rules = build_registrar_rules(context)
     assert (rules.replace_when_full, rules.retry_after) == (True, b"Retry-After: 7\r\n")
     assert (rules.rejects_too_brief, rules.requires_path_support) == (False, True)
     assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
 
 
-def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tmp_path_factory):
+def test_reload_applies_media_relays_and_names_with_unchanged_gateways(context, tmp_path_factory):
     teams = {"uri": "sip:192.0.2.50", "our_name": "sbc.example.com:5061", "enabled": False}
 
     def configure(relay: str) -> None:
-        child.config = Config.model_validate(
+        context.config = Config.model_validate(
             {
-                "node": child.config.node,
+                "node": context.config.node,
                 "gateways": {"phones": {"members": {"teams": teams}, "silence": 3}},
                 "media": {"rtpengine": [relay], "music": f"/{relay}.wav"},
             }
@@ -184,8 +186,8 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     configure("192.0.2.7:2223")
     directory, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
     worker = FakeWorker(directory, RoutingScript(empty_policy), dialogs=calls).worker
-    relay_updater = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd: None))
-    follower = GatewayUpdater(child, worker, relay_updater)
+    relay_updater = MediaRelayUpdater(context, worker, MediaRelaySockets(lambda fd: None))
+    follower = GatewayUpdater(context, worker, relay_updater)
     gateways = worker.features.get(Gateways)
     assert [*gateways.sources.addresses_by_name()] == ["teams"], (
         "its requests are recognised by source address"
@@ -303,19 +305,19 @@ def test_latest_gateways_are_loaded_before_first_call():
     assert results == ["gateways"]
 
 
-def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
+def test_first_worker_rejects_policy_with_missing_await(context, tmp_path):
     """A worker that replaces a crashed one skips the check, because calls are waiting."""
     file = tmp_path / "policy.py"
     file.write_text("async def on_request(request):\n    if request.authorize(): request.relay()")
-    child.config = with_setting(child.config, "routing", "script", file)
-    child.policy_bytecode = compile_script(file)
+    context.config = with_setting(context.config, "routing", "script", file)
+    context.policy_bytecode = compile_script(file)
     with pytest.raises(ConfigError, match="await"):
-        load_initial_policy(child)
-    for child.is_first_process_of_role, child.predecessor_last_heartbeat_at in (
+        load_initial_policy(context)
+    for context.is_first_process_of_role, context.predecessor_last_heartbeat_at in (
         (False, 0.0),
         (True, 5.0),
     ):
-        assert load_initial_policy(child).on_request
+        assert load_initial_policy(context).on_request
 
 
 @pytest.mark.parametrize(
@@ -326,18 +328,18 @@ def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
         (WorkerCommand.EXIT, False),
     ],
 )
-def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, serves):
-    with worker_with_settings(child, tmp_path / "own") as harness:
+def test_ready_worker_stands_by_until_next_command(context, tmp_path, command, serves):
+    with worker_with_settings(context, tmp_path / "own") as harness:
         worker_table, lifecycle, notifications = harness.worker_table, harness.worker.lifecycle, []
         worker_table.set_command(0, command)
-        child._report_ready = lambda: notifications.append("up")
+        context._report_ready = lambda: notifications.append("up")
         assert (lifecycle.wait_until_started(), notifications) == (serves, ["up"])
         assert worker_table.phase(0) is WorkerPhase.READY
         worker_table.set_command(0, WorkerCommand.INITIALIZE)
-        os.eventfd_write(child.stop_fd, 1)
+        os.eventfd_write(context.stop_fd, 1)
         assert lifecycle.wait_for_supervisor(20_000), "a command is waiting"
         assert lifecycle.supervisor_fd_poller.poll(0) == [], "the wakeup has been consumed"
-        os.eventfd_write(child.supervisor_liveness_fd, 1)
+        os.eventfd_write(context.supervisor_liveness_fd, 1)
         assert not lifecycle.wait_until_started(), "the supervisor has exited"
 
 
@@ -555,9 +557,9 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     assert not recovery._is_orphaned(SimpleNamespace(owner_node=7, owner_pid=2**31 - 1))
 
 
-def test_replacement_worker_answers_stored_requests(child, tmp_path):
+def test_replacement_worker_answers_stored_requests(context, tmp_path):
     """Requests that have a live worker, belong to another worker or have expired are left alone."""
-    with worker_with_settings(child, tmp_path / "own") as harness:
+    with worker_with_settings(context, tmp_path / "own") as harness:
         own, core, request_store = (
             harness.phone.getsockname(),
             harness.worker.loop.core,
@@ -568,7 +570,7 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         owned = [
             request
             for request in requests
-            if worker_index_for_call(child, datagram_call_id_hash(request)) == child.index
+            if worker_index_for_call(context, datagram_call_id_hash(request)) == context.index
         ]
         others = [request for request in requests if request not in owned]
         dead = 2**31 - 1
@@ -576,7 +578,7 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         for number, (data, process, left) in enumerate([*rows, (owned[2], dead, -1)]):
             row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
             assert request_store._write(b"%016d" % number, row.to_binding())
-        recovery = StoredRequestRecovery(child, core, request_store)
+        recovery = StoredRequestRecovery(context, core, request_store)
         # the other traffic was stale
         core.worker.load_shedder.observe_queue_delay(9.0, 0.0, core.worker.now)
         core.worker.load_shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
@@ -602,12 +604,12 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         )
 
 
-def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_path):
+def test_worker_resumes_orphaned_requests_of_any_listener_at_start(context, tmp_path):
     """It does so after loading its lists, and later removes the expired ones."""
-    with worker_with_settings(child, tmp_path / "own", 2, nat={"ping": 0}) as harness:
+    with worker_with_settings(context, tmp_path / "own", 2, nat={"ping": 0}) as harness:
         worker, own, slept = harness.worker, harness.phone.getsockname()[1], []
-        child.tables.shards.distribute_shards([0])
-        harness.phone.connect(("127.0.0.1", child.listeners[1].port))
+        context.tables.shards.distribute_shards([0])
+        harness.phone.connect(("127.0.0.1", context.listeners[1].port))
         phone = Address.parse(b"127.0.0.1", own)
         for number, left in enumerate((60, 60, -1)):
             request = build_register(f"u{number}", own, domain="example.com")
@@ -617,7 +619,7 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
 
         def poll(seconds: float, limit: int) -> list[tuple[int, int]]:
             slept.append(seconds)
-            return [(child.supervisor_liveness_fd, select.EPOLLIN)]
+            return [(context.supervisor_liveness_fd, select.EPOLLIN)]
 
         worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
         worker.loop.poller.epoll = worker.poller
@@ -627,28 +629,28 @@ def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_pa
         assert (statuses, worker.stored_requests.table.count) == ([200, 200], 2)
 
 
-def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path):
-    with worker_with_settings(child, tmp_path / "own") as harness:
-        page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
+def test_stored_requests_of_peer_expire_by_location_sharing_tag(context, tmp_path):
+    with worker_with_settings(context, tmp_path / "own") as harness:
+        page = context.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
         page.set_expiry_cutoffs(77, 88, 5)
-        child.config = with_setting(child.config, "location", "sharing_tag", "vip")
+        context.config = with_setting(context.config, "location", "sharing_tag", "vip")
         before = int(time.time())
         node, now, *rest = StoredRequestRecovery(
-            child, harness.worker.loop.core, None
+            context, harness.worker.loop.core, None
         )._expiry_cutoffs()
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
 
 
-def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
+def test_ringing_leg_of_crashed_worker_is_marked_lost(context, tmp_path):
     """Otherwise an anycast peer would leave the answer to the crashed worker."""
-    with worker_with_settings(child, tmp_path / "own", dialog={"enabled": True}) as harness:
+    with worker_with_settings(context, tmp_path / "own", dialog={"enabled": True}) as harness:
         ann = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
         harness.send(ann.register())
         names = (f"call-{n}" for n in range(99))
         own = (
             n
             for n in names
-            if worker_index_for_call(child, hash_call_id(n.encode())) == child.index
+            if worker_index_for_call(context, hash_call_id(n.encode())) == context.index
         )
         invites = []
         for number in range(2):
@@ -660,7 +662,7 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
             assert harness.worker.stored_requests._write(b"%016d" % number, row.to_binding())
             invites.append(ann.invite)
         StoredRequestRecovery(
-            child, harness.worker.loop.core, harness.worker.stored_requests
+            context, harness.worker.loop.core, harness.worker.stored_requests
         ).resume_orphaned_requests()
         for invite in invites:
             dialog = harness.worker.worker.dialog_tracker.match_invite(invite, invite.branch)
@@ -671,17 +673,17 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
         assert bridges.resume_transfer.func is resume_transfer, "transfers are resumed too"
 
 
-def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypatch):
+def test_tag_takeover_resumes_stored_requests_at_once(context, tmp_path, monkeypatch):
     resumed: list[int] = []
-    with worker_with_settings(child, tmp_path / "own") as harness:
-        page = child.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
+    with worker_with_settings(context, tmp_path / "own") as harness:
+        page = context.tables.cluster = SharedClusterState.create(None, 7, ["vip"])
         monkeypatch.setattr(
             StoredRequestRecovery,
             "_on_sharing_tag_change",
             lambda _: resumed.append(page.sharing_tag_epoch(b"vip")),
         )
         recovery = StoredRequestRecovery(
-            child, harness.worker.loop.core, harness.worker.stored_requests
+            context, harness.worker.loop.core, harness.worker.stored_requests
         )
         recovery.tick()
         page.set_sharing_tag_state(b"vip", 5, True)
@@ -695,25 +697,25 @@ def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypat
 
 @contextmanager
 def worker_with_settings(
-    child: ChildProcessContext, directory: Path, listeners: int = 1, **sections: Any
+    context: ChildProcessContext, directory: Path, listeners: int = 1, **sections: Any
 ) -> Iterator[Harness]:
     """Yield a serving UDP worker built from these configuration sections."""
     directory.mkdir()
-    node = child.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
-    child.config = Config.model_validate({"node": node, **sections})
-    child.tables = open_shared_tables(child.config, child.log)
-    child.change_reader_eventfds = [-1] * MAX_RING_READERS  # no reader needs a wakeup
+    node = context.config.node.model_copy(update={"runtime_dir": directory}).model_dump()
+    context.config = Config.model_validate({"node": node, **sections})
+    context.tables = open_shared_tables(context.config, context.log)
+    context.change_reader_eventfds = [-1] * MAX_RING_READERS  # no reader needs a wakeup
     with ExitStack() as opened:
-        harness = Harness(child, opened, listeners)
-        opened.callback(child.tables.close, clean=True)
+        harness = Harness(context, opened, listeners)
+        opened.callback(context.tables.close, clean=True)
         assert harness.command(WorkerCommand.SERVE)
         yield harness
 
 
-def test_register_gets_503_when_database_write_times_out(child, tmp_path):
+def test_register_gets_503_when_database_write_times_out(context, tmp_path):
     storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1, "parked": 77}
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
-    with worker_with_settings(child, tmp_path / "own", **sections) as harness:
+    with worker_with_settings(context, tmp_path / "own", **sections) as harness:
         worker = harness.worker.worker
         assert (
             worker.internal_message_handlers[InternalMessage.DATABASE_WRITES_COMMITTED]
@@ -735,10 +737,10 @@ def test_register_gets_503_when_database_write_times_out(child, tmp_path):
     assert response.named(b"Retry-After")[0] == b"1", "the phone should not retry at once"
 
 
-def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
+def test_a_worker_has_the_parts_that_its_settings_ask_for(context, tmp_path):
     push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
     with worker_with_settings(
-        child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}
+        context, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}
     ) as harness:
         first = harness.worker.worker
         assert (first.features[RequestStore].pid, PolicySqlClient in first.features) == (
@@ -748,10 +750,10 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         assert (PushNotifier in first.features, first.timer_c_s) == (True, 500.0)
         assert (first.features.get(HomeNodeRouter), first.signer.mac_key0) == (
             None,
-            Signer(child.secret).mac_key0,
+            Signer(context.secret).mac_key0,
         )
     sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
-    with worker_with_settings(child, tmp_path / "two", **sections) as harness:
+    with worker_with_settings(context, tmp_path / "two", **sections) as harness:
         worker = harness.worker.worker
         assert (
             worker.features.get(PushNotifier),
@@ -760,7 +762,7 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         ) == (None, True)
         worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
         assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S
-        assert worker.registrar.table is not child.tables.location
+        assert worker.registrar.table is not context.tables.location
         assert worker.features[SqlOnlyLocationClient].retry_after == b"Retry-After: 12\r\n"
         assert harness.worker.storage_client.last_query_id >> 16 == os.getpid(), (
             "query IDs differ from a predecessor's"
@@ -770,14 +772,14 @@ def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
         )
 
 
-def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
+def test_cluster_worker_knows_home_nodes_and_anycast_peers(context, tmp_path):
     cluster = {"bind": "tcp://127.0.0.1", "peers": {3: "tcp://127.0.0.3"}, "insecure": True}
     cluster |= {"anycast": True, "homes": {"10.0.0.10": [7], "10.1.0.10": [3]}}
     far = {"id": 2, "contents": [], "homes": {"10.2.0.10": [4, 5], "10.3.0.10": [6]}}
     cluster["further"] = [far | {"peers": {n: f"tcp://127.0.0.{n}" for n in (4, 5, 6)}}]
     others = {node: b"10.%d.0.10:5060" % site for node, site in ((3, 1), (4, 2), (5, 2), (6, 3))}
     with worker_with_settings(
-        child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}
+        context, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}
     ) as harness:
         worker, sockets = harness.worker.worker, harness.worker.loop.sockets
         assert (
@@ -795,28 +797,28 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
             worker.send_to_anycast_peers
         ] * 2
         assert wakes_only_one(harness.worker.poller, sockets[1].fd)
-        assert worker.nat_ping_scheduler.cluster is child.tables.cluster is not None
+        assert worker.nat_ping_scheduler.cluster is context.tables.cluster is not None
         siblings = sockets[0].anycast_router
-        child.prepare_reload(child)()
+        context.prepare_reload(context)()
         assert sockets[1].anycast_router is siblings, "a reload keeps what peers have announced"
         by_tcp = address_with_transport(V4, TCP)
-        child.listeners[1] = Address.parse(b"192.0.2.1", 5060)
+        context.listeners[1] = Address.parse(b"192.0.2.1", 5060)
         listener = SimpleNamespace(advertised_address=by_tcp)
-        child.stream_tables = SimpleNamespace(listen_addresses=(by_tcp,), listeners=[listener])
-        identity = build_server_identity(child)
+        context.stream_tables = SimpleNamespace(listen_addresses=(by_tcp,), listeners=[listener])
+        identity = build_server_identity(context)
         assert (identity.get_routable_listener_mask(V4), identity.stream_listeners) == (
             1 | 1 << FIRST_STREAM_LISTENER_ID,
             (by_tcp,),
         )
 
 
-def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
-    with worker_with_settings(child, tmp_path / "own", 2) as harness:
-        child.index, child.listener_ids_by_draining_worker = 1, {0: (0, 1), 1: (1, 0)}
-        child.inbox_eventfds[1] = 99_999
-        child.tables.shards.distribute_shards([1])
-        child.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
-        second = UdpWorker(child)
+def test_worker_uses_inbox_eventfd_and_shards_of_its_position(context, tmp_path):
+    with worker_with_settings(context, tmp_path / "own", 2) as harness:
+        context.index, context.listener_ids_by_draining_worker = 1, {0: (0, 1), 1: (1, 0)}
+        context.inbox_eventfds[1] = 99_999
+        context.tables.shards.distribute_shards([1])
+        context.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
+        second = UdpWorker(context)
         assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
         assert second.loop.dispatcher.owns_call_id(b"any")
         assert [
@@ -830,32 +832,32 @@ def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
         assert both == [(one, 1), (other, 1)], "as after a reduction of the worker count"
 
 
-def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
+def test_http_lookup_carries_worker_position_and_unique_number(context, tmp_path):
     """The number includes the PID, so results for a previous worker do not match."""
-    child.lookups_mailbox = Mailbox.open(1 << 16)
-    with worker_with_settings(child, tmp_path / "own") as harness:
-        worker, child.index = harness.worker.worker, 1
+    context.lookups_mailbox = Mailbox.open(1 << 16)
+    with worker_with_settings(context, tmp_path / "own") as harness:
+        worker, context.index = harness.worker.worker, 1
         assert (
             worker.internal_message_handlers[InternalMessage.HTTP_RESULT]
             == worker.features[HttpLookupClient].on_result
         )
-        create_http_lookups(child, child.lookups_mailbox, worker).start_lookup(
+        create_http_lookups(context, context.lookups_mailbox, worker).start_lookup(
             "http://127.0.0.1/", None, "", 1.0, worker.now
         )
-    (query,) = map(HttpLookupRequest.decode, child.lookups_mailbox.pop_messages(9))
+    (query,) = map(HttpLookupRequest.decode, context.lookups_mailbox.pop_messages(9))
     assert (query.worker_index, query.lookup_id >> 32) == (1, os.getpid())
 
 
-def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tmp_path):
+def test_user_lookups_query_database_and_are_shared_with_other_workers(context, tmp_path):
     sections, queries = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
     auth = {"enabled": True, "nonce_lifetime": 77}
-    with worker_with_settings(child, tmp_path / "own", auth=auth, **sections) as harness:
-        worker, child.index = harness.worker.worker, 1
-        child.tables.access_tables.row_lists.publish_rows(
+    with worker_with_settings(context, tmp_path / "own", auth=auth, **sections) as harness:
+        worker, context.index = harness.worker.worker, 1
+        context.tables.access_tables.row_lists.publish_rows(
             DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
         )
         setup_database_access(
-            child, worker, lambda kind, fields, pending: queries.append((kind, fields))
+            context, worker, lambda kind, fields, pending: queries.append((kind, fields))
         )
         assert worker.identity.domains.is_local_host(b"new.example"), "known from the start"
         assert worker.features[Authentication].nonce_issuer.lifetime_ms == 77_000
@@ -867,30 +869,30 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
             (QueryKind.URIS, [ALLOWED_URIS_QUERY_KIND]),
         ]
         worker.features[UserLookup].notify_workers(b"news")
-        assert [len(child.tables.inbox(index).pop_batch(9)) for index in range(3)] == [1, 0, 1]
+        assert [len(context.tables.inbox(index).pop_batch(9)) for index in range(3)] == [1, 0, 1]
 
 
-def test_response_to_other_workers_ping_is_broadcast(child, tmp_path):
-    with worker_with_settings(child, tmp_path / "own", workers={"udp": 3}) as harness:
+def test_response_to_other_workers_ping_is_broadcast(context, tmp_path):
+    with worker_with_settings(context, tmp_path / "own", workers={"udp": 3}) as harness:
         harness.worker.loop.dispatcher.keepalive_responses = [200 << 32 | 7]
         harness.worker.loop.run_iteration()
-        assert [len(child.tables.inbox(index).pop_batch(9)) for index in range(3)] == [0, 1, 1]
+        assert [len(context.tables.inbox(index).pop_batch(9)) for index in range(3)] == [0, 1, 1]
 
 
-def test_reload_keeps_domains_from_database(child, tmp_path):
+def test_reload_keeps_domains_from_database(context, tmp_path):
     storage = {"urls": ["sqlite:///x.db"]}
     with worker_with_settings(
-        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+        context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
         worker = harness.worker.worker
-        child.tables.access_tables.row_lists.publish_rows(
+        context.tables.access_tables.row_lists.publish_rows(
             DOMAIN_TABLE_LIST_ID, [[b"new.example", None, b"0"]]
         )
         harness.worker.loop.run_timers(worker.now + 1.0)
-        child.prepare_reload(child)()
+        context.prepare_reload(context)()
         assert worker.identity.domains.is_local_host(b"new.example")
         assert worker.registrar.rules.domains.is_local_host(b"new.example")
-        queries = child.tables.storage_queries
+        queries = context.tables.storage_queries
         queries.pop_batch(99)
         worker.internal_message_handlers[InternalMessage.RELOAD_CACHED_TABLE](
             bytes((ADDRESS_TABLE_LIST_ID,))
@@ -902,23 +904,23 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
             == worker.features[UserLookup].on_worker_notification
         )
         assert worker.features.get(Authentication) is not None
-        child.tables.access_tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
+        context.tables.access_tables.row_lists.publish_rows(DOMAIN_TABLE_LIST_ID, [])
         harness.worker.loop.run_timers(worker.now + 2.0)
         assert not worker.identity.domains.is_local_host(b"new.example"), (
             "the list is checked every second"
         )
 
 
-def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
+def test_address_is_untrusted_after_last_table_row_is_removed(context, tmp_path):
     """This holds even though the dialplan list has been empty all along."""
     storage, groups = {"urls": ["sqlite:///x.db"]}, []
     with worker_with_settings(
-        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+        context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
-        page, index = child.tables.access_tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
+        page, index = context.tables.access_tables.locate_shared_table_copy(DIALPLAN_TABLE_LIST_ID)
         page.publish_rows(index, [])
         for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
-            child.tables.access_tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
+            context.tables.access_tables.row_lists.publish_rows(ADDRESS_TABLE_LIST_ID, rows)
             harness.worker.database_lists.apply_updates_from_shared_memory()
             groups.append(
                 harness.worker.worker.features[AddressGroups].group_id_for_address(
@@ -928,29 +930,29 @@ def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
     assert groups == [4, -1]
 
 
-def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
+def test_reload_keeps_offered_digest_algorithms(context, tmp_path):
     """The database may be slow or unreachable when asked again."""
     storage = {"urls": ["sqlite:///x.db"]}
     with worker_with_settings(
-        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+        context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
         result = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
         harness.worker.database_lists.on_digest_algorithm_query_result(
             SimpleNamespace(result=result)
         )
         nonces = harness.worker.worker.features[Authentication].nonce_issuer
-        child.prepare_reload(child)()
+        context.prepare_reload(context)()
         assert harness.worker.worker.features[Authentication].offered_algorithms == (MD5,)
         assert harness.worker.worker.features[Authentication].nonce_issuer is nonces, (
             "a nonce is never issued twice"
         )
 
 
-def test_later_of_two_list_loads_wins(child, tmp_path):
+def test_later_of_two_list_loads_wins(context, tmp_path):
     """This holds even if the first list is longer and is published incrementally."""
     storage = {"urls": ["sqlite:///x.db"]}
     with worker_with_settings(
-        child, tmp_path / "own", storage=storage, auth={"enabled": True}
+        context, tmp_path / "own", storage=storage, auth={"enabled": True}
     ) as harness:
         worker, lists = harness.worker.worker, harness.worker.database_lists
         lists.tick()
@@ -960,7 +962,7 @@ def test_later_of_two_list_loads_wins(child, tmp_path):
             )
         for step in range(1, 4):
             worker.transaction_layer.timers.fire_due(worker.now + step)
-        assert child.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == []
+        assert context.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == []
         rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_PACKED_PER_TASK_STEP + 1)]
         steps = lists.write_table_to_shared_memory(DOMAIN_TABLE_LIST_ID, rows)
         # publishing another list does not interfere
@@ -969,23 +971,23 @@ def test_later_of_two_list_loads_wins(child, tmp_path):
             deque(lists.write_table_to_shared_memory(ADDRESS_TABLE_LIST_ID, [])),
             deque(steps),
         )
-        assert child.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == rows
+        assert context.tables.access_tables.row_lists.read_rows(DOMAIN_TABLE_LIST_ID)[1] == rows
 
 
-def test_tagged_periodic_task_runs_on_active_node_only(child):
+def test_tagged_periodic_task_runs_on_active_node_only(context):
     page = SharedClusterState.create(None, 7, ["vip"])
     results = []
-    for child.tables.cluster in (None, page):
-        results.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
+    for context.tables.cluster in (None, page):
+        results.append(create_task_scheduler(context, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
     page.set_sharing_tag_state(b"vip", 1, active=True)
-    results.append(create_task_scheduler(child, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
+    results.append(create_task_scheduler(context, None)._sharing_tag_active_check("vip"))  # type: ignore[arg-type]
     assert results == [True, False, True]
 
 
-def test_periodic_task_run_blocks_next_while_its_process_lives(child):
+def test_periodic_task_run_blocks_next_while_its_process_lives(context):
     results = []
-    for child.process_row in (5, 3, 0):  # the first row has no process
-        works = create_task_scheduler(child, None)  # type: ignore[arg-type]
+    for context.process_row in (5, 3, 0):  # the first row has no process
+        works = create_task_scheduler(context, None)  # type: ignore[arg-type]
         results.append(
             works._shared_job_run_table.try_begin_run(
                 b"work", 1, 1_000 + len(results), works._process_liveness_check
@@ -994,7 +996,7 @@ def test_periodic_task_run_blocks_next_while_its_process_lives(child):
     assert results == [True, True, False]
 
 
-def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path):
+def test_worker_waits_for_first_load_of_gateway_and_relay_tables(context, tmp_path):
     gateway_settings = {"gateways": {"out": {"members": {"a": {"uri": "sip:192.0.2.1"}}}}}
     gateways = {"gateways": {"out": {"table": "dispatcher"}}}
     media_settings = {"media": {"table": "rtpengine"}, "dialog": {"enabled": True}}
@@ -1002,10 +1004,10 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path
     for n, sections in enumerate((gateway_settings, gateways, media_settings)):
         storage = {"urls": ["sqlite:///x.db"]}
         with worker_with_settings(
-            child, tmp_path / f"own{n}", storage=storage, **sections
+            context, tmp_path / f"own{n}", storage=storage, **sections
         ) as harness:
             results.append(harness.worker.gateways.is_initial_load_done)
-            child.tables.gateways.count_db_load_attempt()
+            context.tables.gateways.count_db_load_attempt()
             results.append(harness.worker.gateways.is_initial_load_done)
     assert results == [True, True, False, True, False, True]
 
@@ -1013,31 +1015,31 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path
 # -- Periodic checks -------------------------------------------------------------------------------
 
 
-def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_path):
+def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_path):
     sections = {"gateways": {"out": {"table": "dispatcher"}}, "media": {"table": "rtpengine"}}
     sections |= {"dialog": {"enabled": True}, "storage": {"urls": ["sqlite:///x.db"]}}
-    with worker_with_settings(child, tmp_path / "own", **sections) as harness:
+    with worker_with_settings(context, tmp_path / "own", **sections) as harness:
         worker = harness.worker.worker
         read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
         route_table = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
-        child.tables.gateways.publish_snapshot_generation(1)
+        context.tables.gateways.publish_snapshot_generation(1)
         harness.worker.loop.run_timers(worker.now + 1.0)
         assert (
             harness.worker.gateways.is_initial_load_done,
-            child.tables.gateways.db_load_attempts,
+            context.tables.gateways.db_load_attempts,
         ) == (
             True,
             0,
         )
-        config, groups = child.config, child.config.gateways
+        config, groups = context.config, context.config.gateways
         for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
-            child.config = config.model_copy(update={"gateways": more})
+            context.config = config.model_copy(update={"gateways": more})
             assert harness.worker.gateways.is_initial_load_done == is_complete, (
                 "the snapshot predates the new gateway set"
             )
-        child.config = config
+        context.config = config
         assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
         assert [*worker.features[MediaAnchor].relay_client.relays_by_name] == ["192.0.2.7:2223"]
         worker.features[MediaAnchor].relays_with_playback_error.add("192.0.2.7:2223")
@@ -1048,12 +1050,12 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
         route_table.arena.close()
 
 
-def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tmp_path):
-    with worker_with_settings(child, tmp_path / "own") as harness:
+def test_reload_applies_gateways_and_worker_registers_trunk_on_request(context, tmp_path):
+    with worker_with_settings(context, tmp_path / "own") as harness:
         worker, uri = harness.worker.worker, f"sip:127.0.0.1:{harness.phone.getsockname()[1]}"
         gateways = {"out": {"members": {"a": {"uri": uri}}}}
-        child.config = Config.model_validate({"node": child.config.node, "gateways": gateways})
-        child.prepare_reload(child)()
+        context.config = Config.model_validate({"node": context.config.node, "gateways": gateways})
+        context.prepare_reload(context)()
         assert [*worker.features[Gateways].sets] == ["out"]
         entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
         worker.internal_message_handlers[InternalMessage.REGISTER_TRUNK](
@@ -1062,22 +1064,24 @@ def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tm
         assert harness.send(b"\r\n")[0].method == "REGISTER"
 
 
-def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
+def test_disabled_media_relay_is_unused_within_a_second(context, tmp_path):
     media = {"rtpengine": ["192.0.2.7", "192.0.2.8", "3 == 192.0.2.7"]}
     with worker_with_settings(
-        child, tmp_path / "own", dialog={"enabled": True}, media=media
+        context, tmp_path / "own", dialog={"enabled": True}, media=media
     ) as harness:
         worker = harness.worker.worker
-        assert CommandRegistry(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
+        assert (
+            CommandRegistry(context).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
+        )
         harness.worker.loop.run_timers(worker.now + 1.0)
         used = {
             n: [e.name for e in gateway_set.members]
             for n, gateway_set in worker.features[MediaAnchor].relay_client.sets.items()
         }
-        table, off = child.tables.gateways, []
+        table, off = context.tables.gateways, []
         # disabled by another node
-        states = GatewayStateStore(child.tables.destinations, 9, worker.version_clock)
-        for entry in build_media_relay_sets(child.config.media, {})[0]:
+        states = GatewayStateStore(context.tables.destinations, 9, worker.version_clock)
+        for entry in build_media_relay_sets(context.config.media, {})[0]:
             set_relay_enabled(0, entry, False, states, worker.wall_ms)
             harness.worker.engines.tick()
             off.append(table.is_disabled(table.find_row(entry.name.encode())))
@@ -1086,16 +1090,16 @@ def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
-def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
+def test_media_relay_that_is_down_is_pinged(context, tmp_path, host):
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as relay:
         relay.bind((host.strip("[]"), 0))
         relay.settimeout(5)
         name, received = f"{host}:{relay.getsockname()[1]}", []
         sections = {"dialog": {"enabled": True}, "media": {"rtpengine": [name]}}
-        with worker_with_settings(child, tmp_path / "own", **sections) as harness:
+        with worker_with_settings(context, tmp_path / "own", **sections) as harness:
             worker = harness.worker.worker
-            child.tables.gateways.write_u32(
+            context.tables.gateways.write_u32(
                 worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD, 1
             )
             harness.worker.loop.run_timers(worker.now + 1.0)
@@ -1110,16 +1114,16 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
             assert harness.worker.poller.poll(20)
             assert harness.worker.loop.wait_for_events() is None
             harness.worker.loop.run_iteration()
-            assert not child.tables.gateways.read_u32(
+            assert not context.tables.gateways.read_u32(
                 worker.features[MediaAnchor].relay_client.relays_by_name[name].row, IS_DOWN_FIELD
             )
             for opened in harness.worker.media_relay_sockets.socket_by_fd.values():
                 opened.close()
 
 
-def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair):
+def test_foreign_sockets_are_watched_for_requested_events(context, tmp_path, pair):
     own, peer = pair
-    with worker_with_settings(child, tmp_path / "own") as harness:
+    with worker_with_settings(context, tmp_path / "own") as harness:
         worker, results = harness.worker, []
         peer.send(b"an answer")
         for readable, writable in ((False, True), (True, False), (True, True), (False, False)):
@@ -1138,8 +1142,8 @@ def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair)
         ({"nat": {"ping": 30}}, HEARTBEAT_INTERVAL_S),
     ],
 )
-def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, settings, seconds):
-    with worker_with_settings(child, tmp_path / "own", **settings) as harness:
+def test_worker_sleeps_longer_while_no_timer_is_pending(context, tmp_path, settings, seconds):
+    with worker_with_settings(context, tmp_path / "own", **settings) as harness:
         harness.worker.loop.run_iteration()
         assert harness.worker.max_sleep_s() > HEARTBEAT_INTERVAL_S, "there is no phone to ping"
         assert harness.worker.loop.dispatcher.keepalive_responses == (

@@ -78,9 +78,9 @@ def config(config: Config) -> Config:
 
 
 @pytest.fixture
-def harness(child: ChildProcessContext) -> Iterator[Harness]:
+def harness(context: ChildProcessContext) -> Iterator[Harness]:
     with ExitStack() as open:
-        yield Harness(child, open)
+        yield Harness(context, open)
 
 
 def test_worker_reads_sockets_once_told_to_serve(harness):
@@ -100,20 +100,22 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
 @pytest.mark.parametrize("is_commanded", [True, False])
 def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_commanded):
     """On LEAVE it first processes its inbox. It also handles DNS events and helps neighbours."""
-    worker, child, received, serves, beats = harness.worker, harness.child, [], [], []
+    worker, context, received, serves, beats = harness.worker, harness.context, [], [], []
     phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
     requests = [build_register(f"u{n}", phone.port, domain="example.com") for n in range(200)]
 
     def wakings() -> Iterator[list[tuple[int, int]]]:
         yield [(server, select.EPOLLIN), (server, select.EPOLLOUT)]
-        assert child.tables.process_table.read_row(child.process_row).last_heartbeat_at
+        assert context.tables.process_table.read_row(context.process_row).last_heartbeat_at
         for data in requests:
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.query_count += 2
-        child._report_ready = lambda: beats.append(None)
+        context._report_ready = lambda: beats.append(None)
         harness.worker_table.set_command(0, WorkerCommand.EXIT)
-        os.eventfd_write(child.stop_fd, 1)
-        yield [(child.stop_fd if is_commanded else child.supervisor_liveness_fd, select.EPOLLIN)]
+        os.eventfd_write(context.stop_fd, 1)
+        yield [
+            (context.stop_fd if is_commanded else context.supervisor_liveness_fd, select.EPOLLIN)
+        ]
 
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
@@ -124,12 +126,12 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     worker.loop.poller.epoll = worker.poller
     harness.worker_table.set_command(0, WorkerCommand.SERVE)
     assert worker.serve() == 0
-    eventfds = dict.fromkeys((child.stop_fd, child.supervisor_liveness_fd), select.EPOLLIN)
-    assert watched == eventfds | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
+    eventfds = dict.fromkeys((context.stop_fd, context.supervisor_liveness_fd), select.EPOLLIN)
+    assert watched == eventfds | {context.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
     assert received == [(server, True, False), (server, False, True)]
     assert (serves[0], serves[-1]) == (True, not is_commanded)
     assert beats or not is_commanded, "each look at its orders is a sign of life"
-    results = child.tables.location.count, harness.count(ids.DNS_QUERIES)
+    results = context.tables.location.count, harness.count(ids.DNS_QUERIES)
     assert results == ((200, 2) if is_commanded else (0, 0))
     assert worker.lifecycle.supervisor_fd_poller.poll(0) == [] or not is_commanded, (
         "else it would never sleep again"
@@ -137,15 +139,15 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
 
 
 def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch):
-    child, steps = harness.child, []
-    child.config = with_setting(child.config, "workers", "memory_mb", 16_000)
+    context, steps = harness.context, []
+    context.config = with_setting(context.config, "workers", "memory_mb", 16_000)
     monkeypatch.setattr("workers.udp.process.wait_for_storage_ready", steps.append)
-    child._report_ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
+    context._report_ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
     harness.worker_table.set_command(0, WorkerCommand.EXIT)
 
     def action() -> None:
         gc.unfreeze(), gc.enable()
-        assert (run(child), steps) == (0, [child, (False, True)])
+        assert (run(context), steps) == (0, [context, (False, True)])
 
     with forked_process(action) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
@@ -153,16 +155,16 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(harness, monkeypatch)
 
 def test_worker_told_to_leave_before_serving_handles_nothing(harness):
     request = build_register("u", harness.phone.getsockname()[1], domain="example.com")
-    harness.worker.loop.inbox.push(0, harness.child.listeners[0].sockaddr, 0, request)
+    harness.worker.loop.inbox.push(0, harness.context.listeners[0].sockaddr, 0, request)
     harness.worker_table.set_command(0, WorkerCommand.EXIT)
-    assert (harness.worker.serve(), harness.child.tables.location.count) == (0, 0)
+    assert (harness.worker.serve(), harness.context.tables.location.count) == (0, 0)
 
 
 def test_leaving_worker_drains_inbox_messages_without_timestamp(harness):
     """Such messages, like REGISTERs handed over for state, never mark a batch as full."""
     harness.worker.worker.internal_message_handlers[99] = (received := []).append
     for _ in range(BATCH + 1):
-        send_internal_message(harness.child, 0, 99, b"")
+        send_internal_message(harness.context, 0, 99, b"")
     assert (harness.worker.finish_and_exit(), len(received)) == (0, BATCH + 1)
 
 
@@ -174,14 +176,14 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(harness, by
     def another_comes(*_: object) -> bool:
         batches.append(None)
         if not received and len(batches) < 20 * BATCH:
-            send_internal_message(harness.child, 0, 99, b"") if by_inbox else harness.phone.send(
+            send_internal_message(harness.context, 0, 99, b"") if by_inbox else harness.phone.send(
                 b"SIP/2.0"
             )
         return True
 
     def hear(fd: int, events: int) -> None:
         received.append((fd, len(batches) < 20 * BATCH))
-        os.eventfd_write(harness.child.supervisor_liveness_fd, os.eventfd_read(fd))
+        os.eventfd_write(harness.context.supervisor_liveness_fd, os.eventfd_read(fd))
 
     worker.on_socket_event = hear
     worker.worker.internal_message_handlers[99] = another_comes
@@ -204,12 +206,12 @@ def test_exception_in_dns_callback_does_not_end_worker(harness):
     assert harness.count(ids.INTERNAL_ERRORS) == 1
 
 
-def test_closed_nameserver_port_fails_lookup_at_once(child):
+def test_closed_nameserver_port_fails_lookup_at_once(context):
     """The kernel keeps reporting the socket error until it is read."""
     settings = ResolverSettings.model_validate({"nameservers": [f"127.0.0.1:{free_port()}"]})
-    child.config, results = child.config.model_copy(update={"resolver": settings}), []
+    context.config, results = context.config.model_copy(update={"resolver": settings}), []
     with ExitStack() as open:
-        worker = Harness(child, open).worker
+        worker = Harness(context, open).worker
         open.callback(worker.resolver.close)
         worker.resolver.resolve(b"gw.example.com", 5060, b"", results.append)
         for _ in range(2):  # tries
@@ -253,24 +255,24 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(harness):
     assert call.edit_record(partial(mark_for_termination, now=0))
     worker.internal_message_handlers[InternalMessage.DIALOG_DUE](call.key)
     assert "BYE" in {message.method for message in harness.send()}
-    assert worker.dialog_tracker.subscriptions.table is harness.child.tables.subscriptions
+    assert worker.dialog_tracker.subscriptions.table is harness.context.tables.subscriptions
 
 
 @pytest.mark.parametrize(
     ("silent_s", "waited_s", "dropped"), [(90, 60, 1), (90, -60, 0), (-60, 60, 0), (None, 60, 0)]
 )
 def test_replacement_worker_drops_datagrams_queued_during_stall(
-    child, monkeypatch, silent_s, waited_s, dropped
+    context, monkeypatch, silent_s, waited_s, dropped
 ):
-    child.predecessor_last_heartbeat_at = 0.0 if silent_s is None else time.monotonic() - silent_s
+    context.predecessor_last_heartbeat_at = 0.0 if silent_s is None else time.monotonic() - silent_s
     clock = SimpleNamespace(monotonic=time.monotonic, time=lambda: time.time() + waited_s)
     monkeypatch.setattr("workers.udp.lifecycle.time", clock)
     with ExitStack() as open:
-        harness = Harness(child, open)
+        harness = Harness(context, open)
         harness.worker_table.set_command(0, WorkerCommand.SERVE)
         assert harness.send() == [], "its first turn comes before its first look at the orders"
         harness.worker.loop.run_iteration()
-        results = child.tables.location.count, harness.count(ids.STALE_DATAGRAMS)
+        results = context.tables.location.count, harness.count(ids.STALE_DATAGRAMS)
         assert results == (1 - dropped, dropped)
 
 
@@ -296,7 +298,7 @@ def test_each_counter_is_incremented_once_per_request(harness):
 
 def test_worker_checks_overload_and_traces_each_second(harness):
     harness.worker.worker.load_shedder.shed_fraction = 0.4
-    harness.child.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_COLLECTOR)]))
+    harness.context.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_COLLECTOR)]))
     harness.worker.loop.run_timers(1.0)
     assert harness.count(ids.OVERLOADS) == 1
     assert harness.worker.loop.traffic_stats.tap is not None
@@ -307,7 +309,7 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
     worker.periodic_tasks = SimpleNamespace(run_due_jobs=lambda: done.append("work"))
     worker.memory_trimmer = SimpleNamespace(record_transaction_count=done.append)
     # left by a killed worker
-    attach_socket_filter(harness.child.sockets[0][0], build_shedding_filter(1, 65_536))
+    attach_socket_filter(harness.context.sockets[0][0], build_shedding_filter(1, 65_536))
     harness.command(WorkerCommand.SERVE)
     worker.transaction_layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     worker.loop.run_iteration()
@@ -326,9 +328,9 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
 
 def test_sleeping_processes_are_woken_for_their_work(harness):
     """Another worker is woken for its calls, and a change ring reader for each registration."""
-    tables, eventfds = harness.child.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
-    harness.child.inbox_eventfds[1] = eventfds[1]
-    harness.child.change_ring_reader_waker.eventfds.append(eventfds[0])
+    tables, eventfds = harness.context.tables, [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2)]
+    harness.context.inbox_eventfds[1] = eventfds[1]
+    harness.context.change_ring_reader_waker.eventfds.append(eventfds[0])
     harness.command(WorkerCommand.SERVE)
     assert tables.inbox(1).request_wakeup()
     assert tables.changes.request_reader_wakeup(0, tables.changes.head_position)
@@ -356,14 +358,14 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
 
     harness.command(WorkerCommand.SERVE)
     assert granted() > 600
-    child, file = harness.child, tmp_path / "policy.py"
+    context, file = harness.context, tmp_path / "policy.py"
     registrar = {"min_expires": 60, "default_expires": 90, "max_expires": 90}
-    child.config = child.config.model_copy(update={"registrar": RegistrarSettings(**registrar)})
-    child.prepare_reload(child)()
+    context.config = context.config.model_copy(update={"registrar": RegistrarSettings(**registrar)})
+    context.prepare_reload(context)()
     assert granted() <= 90
     file.write_bytes(REJECTING_POLICY)
-    child.policy_bytecode = compile_script(file)
-    commit = child.prepare_reload(child)
+    context.policy_bytecode = compile_script(file)
+    commit = context.prepare_reload(context)
     assert granted() <= 90, "not before all processes are ready"
     commit()
     assert [response.status for response in harness.send()] == [499]
@@ -372,9 +374,9 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
 def test_reload_applies_all_policy_features_and_releases_old_policy(harness, tmp_path):
     worker, core, file = harness.worker.worker, harness.worker.loop.core, tmp_path / "policy.py"
     file.write_bytes(LOGGING_POLICY)
-    harness.child.policy_bytecode = compile_script(file)
+    harness.context.policy_bytecode = compile_script(file)
     before = harness.worker.policy_script.namespace
-    harness.child.prepare_reload(harness.child)()
+    harness.context.prepare_reload(harness.context)()
     script = harness.worker.policy_script
     handlers = (
         worker.on_reply,
@@ -398,7 +400,7 @@ def test_old_policies_are_released_after_their_last_request(harness):
     for _ in range(2):
         calls.append(worker.policy_script.on_request)  # the reference that a running request holds
         names.append(worker.policy_script.namespace)
-        harness.child.prepare_reload(harness.child)()
+        harness.context.prepare_reload(harness.context)()
     for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
         worker.loop.run_timers(worker.worker.now + 2.0 * second)
         assert [*map(bool, names)] == left
@@ -430,11 +432,11 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     assert not harness.command(WorkerCommand.EXIT)
 
 
-def test_closing_worker_rejects_requests_on_both_listeners(child):
+def test_closing_worker_rejects_requests_on_both_listeners(context):
     with ExitStack() as open:
-        harness, results = Harness(child, open, listeners=2), []
+        harness, results = Harness(context, open, listeners=2), []
         harness.command(WorkerCommand.DRAIN_WITHOUT_NEW_MESSAGES, 0b11)
-        for listener in child.listeners:
+        for listener in context.listeners:
             harness.phone.connect(("127.0.0.1", listener.port))
             results += [message.status for message in harness.send()]
     assert results == [503, 503]
@@ -451,7 +453,7 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
     loop, now, draining_calls = (
         harness.worker.loop,
         harness.worker.worker.now,
-        harness.child.tables.draining_calls[0],
+        harness.context.tables.draining_calls[0],
     )
     assert harness.worker.poller.poll(0) == [], "nor is it woken for that"
     layer.send_request(b"z9hG4bKbye", "BYE", request, phone, 0, TransactionUser(), now)
@@ -482,7 +484,7 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
         WorkerPhase.DRAINING,
         0,
     ), "its ACK"
-    shards = harness.child.tables.shards
+    shards = harness.context.tables.shards
     calls = {
         shards.owning_worker(hash_call_id(call_id)): call_id
         for call_id in (b"%d" % n for n in range(99))
@@ -495,14 +497,14 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
 
 
 @pytest.mark.parametrize("left", [0, 1])
-def test_draining_worker_keeps_only_the_removed_listener(child, left):
+def test_draining_worker_keeps_only_the_removed_listener(context, left):
     """Requests passed back from the other listener are served normally."""
     with ExitStack() as open:
-        harness, results = Harness(child, open, listeners=2), []
+        harness, results = Harness(context, open, listeners=2), []
         for order in (WorkerCommand.SERVE, WorkerCommand.DRAIN):
             harness.command(order, 1 << left)
             for listener in (left, 1 - left):
-                harness.phone.connect(("127.0.0.1", child.listeners[listener].port))
+                harness.phone.connect(("127.0.0.1", context.listeners[listener].port))
                 results.append([response.status for response in harness.send()])
         assert results == [[200], [200], [503], []]
         phone = Address.parse(b"127.0.0.1", harness.phone.getsockname()[1])
@@ -514,11 +516,11 @@ def test_draining_worker_keeps_only_the_removed_listener(child, left):
 def test_worker_answers_datagram_on_neighbours_socket(harness):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as neighbour:
         neighbour.bind(("127.0.0.1", 0))
-        harness.child.next_worker_sockets, own = (
+        harness.context.next_worker_sockets, own = (
             [[neighbour.fileno()]],
             harness.phone.getsockname()[1],
         )
-        worker = harness.worker = UdpWorker(harness.child)
+        worker = harness.worker = UdpWorker(harness.context)
         harness.command(WorkerCommand.SERVE)
         worker.next_worker_socket_watcher.start_or_stop_watching(is_serving=True)
         harness.phone.sendto(
@@ -528,9 +530,9 @@ def test_worker_answers_datagram_on_neighbours_socket(harness):
     assert parse(harness.phone.recv(4_096)).status == 200
 
 
-def test_draining_call_is_passed_to_predecessor(child):
-    tables, child.listener_ids_by_draining_worker = child.tables, {1: (4,)}
-    eventfd = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
+def test_draining_call_is_passed_to_predecessor(context):
+    tables, context.listener_ids_by_draining_worker = context.tables, {1: (4,)}
+    eventfd = context.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
     tables.worker_table.init_slot(0, 2, WorkerCommand.INITIALIZE)
     tables.worker_table.init_slot(1, 1, WorkerCommand.DRAIN)
     tables.shards.distribute_shards([0])
@@ -538,7 +540,7 @@ def test_draining_call_is_passed_to_predecessor(child):
     assert tables.inbox(1).request_wakeup()
     with ExitStack() as open:
         open.callback(os.close, eventfd)
-        harness = Harness(child, open)
+        harness = Harness(context, open)
         harness.command(WorkerCommand.SERVE)
         assert harness.send(BYE) == []
         assert [(entry[0], entry[3]) for entry in tables.inbox(1).pop_batch(9)] == [(4, BYE)]
@@ -548,19 +550,19 @@ def test_draining_call_is_passed_to_predecessor(child):
 @pytest.mark.parametrize(
     ("transport", "udp_bytes", "limit"), [("tcp", 900, 900), ("tcp", 0, None), ("ws", 900, None)]
 )
-def test_udp_size_limit_applies_only_with_tcp_listener(child, transport, udp_bytes, limit):
+def test_udp_size_limit_applies_only_with_tcp_listener(context, transport, udp_bytes, limit):
     listen = ListenSettings.model_validate({transport: [f"127.0.0.1:{free_port()}"]})
     update = {"listen": listen, "streams": StreamSettings(udp_bytes=udp_bytes)}
-    child.config = child.config.model_copy(update=update)
-    child.stream_tables = StreamTables.open(child.config)
+    context.config = context.config.model_copy(update=update)
+    context.stream_tables = StreamTables.open(context.config)
     with ExitStack() as open:
-        worker = Harness(child, open).worker
+        worker = Harness(context, open).worker
         large, flows = (
             worker.worker.large_request_tcp_selector,
-            child.stream_tables.flow_tables.tables[0],
+            context.stream_tables.flow_tables.tables[0],
         )
         assert (None if large is None else large.max_udp_bytes) == limit
-        assert worker.worker.flow_tables is child.stream_tables.flow_tables
+        assert worker.worker.flow_tables is context.stream_tables.flow_tables
         assert worker.resolver._transports == (UDP, TCP if transport == "tcp" else WS)
         assert InternalMessage.REQUEST_UNSENT in worker.worker.internal_message_handlers
         flows.reset()
@@ -570,7 +572,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, transport, udp_byt
                 data, address_with_transport(SOMEWHERE, TCP), FIRST_STREAM_LISTENER_ID
             )
         worker.loop.send_outbox()
-        assert len(child.stream_tables.mailboxes[0].inbox.pop_batch(9)) == 2
+        assert len(context.stream_tables.mailboxes[0].inbox.pop_batch(9)) == 2
         for data in (response(200).data, BYE):  # over a closed connection
             worker.transaction_layer.send_stateless(
                 data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER_ID
@@ -578,7 +580,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, transport, udp_byt
         worker.loop.send_outbox()
         byes = measures.SENT_BY_METHOD_COLUMN + measures.COUNTED_SIP_METHODS.index("BYE")
         assert [worker.loop.counters.get(counter) for counter in (byes, ids.SEND_ERRORS)] == [2, 2]
-    child.stream_tables.stop_listening()
+    context.stream_tables.stop_listening()
 
 
 def test_kernel_drops_after_handover_are_not_counted_here(harness):
@@ -587,7 +589,7 @@ def test_kernel_drops_after_handover_are_not_counted_here(harness):
             harness.phone.send(bytes(2_000))
         return harness.worker.loop.sockets[0].kernel_drop_count()
 
-    with socket.socket(fileno=os.dup(harness.child.sockets[0][0])) as sock:
+    with socket.socket(fileno=os.dup(harness.context.sockets[0][0])) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
     harness.worker_table.set_socket_drop_baseline(
         0, 0
@@ -628,7 +630,7 @@ def test_draining_worker_rejects_only_on_removed_listeners(harness):
 
 
 def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch):
-    shards, now = harness.child.tables.shards, time.monotonic()
+    shards, now = harness.context.tables.shards, time.monotonic()
     other_call = next(n for n in range(99) if shards.owning_worker(hash_call_id(b"%d" % n)) == 1)
     harness.command(WorkerCommand.SERVE)
     for later in (0.0, 0.001):
@@ -642,7 +644,7 @@ def test_iteration_with_only_other_workers_calls_is_counted(harness, monkeypatch
 def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
     harness.command(WorkerCommand.SERVE)
     harness.send()
-    tracker, table = harness.worker.worker.dialog_tracker, harness.child.tables.dialogs
+    tracker, table = harness.worker.worker.dialog_tracker, harness.context.tables.dialogs
     call = tracker.create(invite(), b"s:1")
     hashed = table.hash_key(call.key)
     table.lock_stripe(hashed & table.lock_stripe_mask)
@@ -670,7 +672,7 @@ def test_flooding_source_is_dropped_except_emergency_calls(harness):
         0,
     )
     phone = ScriptedPhone("ann", Address.parse(b"127.0.0.1", harness.phone.getsockname()[1]))
-    harness.child.tables.shards.distribute_shards([0])
+    harness.context.tables.shards.distribute_shards([0])
     time.sleep(0.002)  # only a few datagrams of a flood are inspected per millisecond
     assert not harness.send(phone.request("INVITE", "sip:113@example.com"))
     assert harness.send(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"
