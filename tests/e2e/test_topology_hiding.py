@@ -30,7 +30,7 @@ async def on_request(request):
 SETTINGS = '[routing]\nscript = "policy.py"\n'
 DIALOG_SETTINGS = SETTINGS + "[dialog]\nenabled = true\n"
 KINDS = {
-    "sealed": ("hide(call_id=True)", SETTINGS),
+    "encrypted": ("hide(call_id=True)", SETTINGS),
     "tracked": ("hide(call_id=True)", DIALOG_SETTINGS),
     "between": ("stand_between()", DIALOG_SETTINGS),
 }

@@ -67,9 +67,9 @@ SITUATIONS: dict[str, Callable[[PolicyKit], list[Sent]]] = {
     "busy": lambda kit: call(kit, 486),
     "no answer": call,
     "forwarded": lambda kit: call(kit, 302, **FORWARDED),
-    "a carrier refuses": rejected_by_carrier,
-    "a lamp": subscribe_blf,
-    "a parking place": lambda kit: send_as_alice(kit, "INVITE", "sip:701@example.com"),
+    "carrier rejects": rejected_by_carrier,
+    "BLF subscription": subscribe_blf,
+    "parking slot": lambda kit: send_as_alice(kit, "INVITE", "sip:701@example.com"),
     **{method: lambda kit, m=method: send_as_alice(kit, m, EXTERNAL_URI) for method in METHODS},
 }
 
@@ -105,8 +105,8 @@ VOICEMAIL_INVITE = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
         ("no answer", VOICEMAIL_INVITE),
         ("forwarded", "203.0.113.2:5060 INVITE sip:+49171123456@203.0.113.2"),
         ("a carrier is down", "203.0.113.2:5060 INVITE sip:+4940123456@203.0.113.2"),
-        ("a lamp", "192.0.2.1:5060 200 OK"),
-        ("a parking place", "192.0.2.1:5060 200 OK"),
+        ("BLF subscription", "192.0.2.1:5060 200 OK"),
+        ("parking slot", "192.0.2.1:5060 200 OK"),
         ("MESSAGE", "192.0.2.1:5060 404 Not Found"),
         ("OPTIONS", "192.0.2.1:5060 405 Method Not Allowed"),
     ],

@@ -110,7 +110,7 @@ def test_stalled_consumer_has_the_full_ring_capacity():
     assert [number for _, _, number, _ in inbox.pop_batch(count + 1)] == list(range(count))
 
 
-@pytest.mark.parametrize("crashing", ["its owner", "a producer"])
+@pytest.mark.parametrize("crashing", ["the consumer", "a producer"])
 def test_crash_while_rewinding_leaves_a_consistent_ring(crashing):
     data = bytes(2_000)
     for kill in crash_points(4):
@@ -118,7 +118,7 @@ def test_crash_while_rewinding_leaves_a_consistent_ring(crashing):
         for _ in range(100):
             assert inbox.push(1, b"a", 0, data)
         assert len(inbox.pop_batch(100)) == 100
-        if crashing == "its owner":
+        if crashing == "the consumer":
             kill(inbox.pop_batch, 1)
         else:
             kill(inbox.push, 1, b"a", 0, data)

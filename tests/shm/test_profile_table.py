@@ -258,7 +258,10 @@ OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
     "the last leaves": (1, lambda table: table.remove_member(KEY, did(0), NOW)),
     "a peer speaks": (1, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
     "a peer speaks first": (0, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
-    "a peer falls silent": (0, lambda table: table.store_peer_count(KEY, 2, 1, 0, NOW + 5, NOW)),
+    "a peer count drops to zero": (
+        0,
+        lambda table: table.store_peer_count(KEY, 2, 1, 0, NOW + 5, NOW),
+    ),
 }
 
 
@@ -271,7 +274,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         table = ProfileTable.create(None, 10, 10)
         for number in range(before):
             table.join(KEY, did(number), 1, 0, NOW)
-        if operation == "a peer falls silent":
+        if operation == "a peer count drops to zero":
             table.store_peer_count(KEY, 2, 1, 4, NOW + 5, NOW)
         kill(action, table)
         # The sweep completes an interrupted change even if no other process touches the group.

@@ -18,9 +18,9 @@ def tags(node: int = 1) -> SharingTags:
 def test_a_tag_boots_as_backup():
     assert tags().state("vip") == "backup"
     assert tags().heartbeat_entries() == []
-    assert not tags().is_active("nobody configured it")
+    assert not tags().is_active("unconfigured")
     with pytest.raises(KeyError):
-        tags().activate("nobody configured it", WALL)
+        tags().activate("unconfigured", WALL)
 
 
 def test_an_activation_has_an_epoch_above_all_seen():

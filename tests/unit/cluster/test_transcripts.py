@@ -170,33 +170,33 @@ def put(
 COMMANDS: dict[str, Callable[..., object]] = {
     "run": TranscriptCluster.run,
     "put": put,
-    "lose": lambda talk, what, times=10**9: talk.losses.update({what: times}),
-    "mend": lambda talk: talk.losses.clear(),
-    "start": lambda talk, node, how="": talk.boot(node, how == "kept"),
-    "kill": lambda talk, node: talk.clusters.pop(node),
-    "leave": lambda talk, node, how="": talk.leave(node, how == "idle"),
-    "activate": lambda talk, node: talk.clusters[node].activate_sharing_tag(
-        "vip", talk.now, talk.wall(node)
+    "lose": lambda nodes, what, times=10**9: nodes.losses.update({what: times}),
+    "heal": lambda nodes: nodes.losses.clear(),
+    "start": lambda nodes, node, how="": nodes.boot(node, how == "kept"),
+    "kill": lambda nodes, node: nodes.clusters.pop(node),
+    "leave": lambda nodes, node, how="": nodes.leave(node, how == "idle"),
+    "activate": lambda nodes, node: nodes.clusters[node].activate_sharing_tag(
+        "vip", nodes.now, nodes.wall(node)
     ),
-    "retire": lambda talk, node: talk.clusters[node].deactivate_sharing_tag(
-        "vip", talk.now, talk.wall(node)
+    "deactivate": lambda nodes, node: nodes.clusters[node].deactivate_sharing_tag(
+        "vip", nodes.now, nodes.wall(node)
     ),
-    "count": lambda talk, node, count: talk.clusters[node].cluster_wide_counts.set_local_count(
+    "count": lambda nodes, node, count: nodes.clusters[node].cluster_wide_counts.set_local_count(
         COUNT_KIND_DIALOG_PROFILE, b"trunk", count
     ),
-    "enable": lambda talk, node, on: talk.clusters[node].set_enabled(on > 0),
-    "table": lambda talk, node, on: talk.clusters[node].set_table_replication(
-        DESTINATIONS, on > 0, talk.now
+    "enable": lambda nodes, node, on: nodes.clusters[node].set_enabled(on > 0),
+    "table": lambda nodes, node, on: nodes.clusters[node].set_table_replication(
+        DESTINATIONS, on > 0, nodes.now
     ),
-    "peers": lambda talk, node, *peers: talk.clusters[node].set_peers(peers, {}),
-    "compare": lambda talk, node: talk.clusters[node].resync_now(talk.now),
-    "forget": lambda talk, node, key: talk.stores[node].commit(
+    "peers": lambda nodes, node, *peers: nodes.clusters[node].set_peers(peers, {}),
+    "compare": lambda nodes, node: nodes.clusters[node].resync_now(nodes.now),
+    "forget": lambda nodes, node, key: nodes.stores[node].commit(
         DESTINATIONS, key.encode(), None, ""
     ),
-    "clock": lambda talk, node, ms: talk.skew_ms.update({node: ms}),
-    "ring": lambda talk, node, size: setattr(talk.stores[node], "ring", size),
-    "call": lambda talk, node, name, times=1: [
-        talk.quotas[node].call(name.encode()) for _ in range(times)
+    "clock": lambda nodes, node, ms: nodes.skew_ms.update({node: ms}),
+    "ring": lambda nodes, node, size: setattr(nodes.stores[node], "ring", size),
+    "call": lambda nodes, node, name, times=1: [
+        nodes.quotas[node].call(name.encode()) for _ in range(times)
     ],
 }
 

@@ -267,7 +267,7 @@ def test_timed_out_lookup_is_discarded(tmp_path):
     scenario.lookups.on_result(encode_http_result(scenario.queries[0].lookup_id, 200, LOOKUP_OK))
 
 
-@pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
+@pytest.mark.parametrize("what_is_full", ["the ring", "the pending lookups"])
 def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
     scenario = HttpGetScenario(tmp_path, has_space=what_is_full != "the ring")
     pendings = scenario.world.worker.pending_operations

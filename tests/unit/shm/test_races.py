@@ -247,23 +247,23 @@ def test_record_written_during_a_check_is_not_reported_as_leaked(location):
     assert (report.errors, report.leaked_slots) == ([], 0)
 
 
-@pytest.mark.parametrize("case", ["it is linked", "it is free", "another record has it"])
+@pytest.mark.parametrize("case", ["slot is linked", "slot is free", "slot is reused"])
 def test_scavenger_never_reclaims_a_slot_in_use(location, other, case):
     """A slot seen without the lock may have changed by the time the lock is held."""
     names, acquire = unrelated_keys(location), location.lock_stripe
 
     def write() -> None:
         put(location, b"bob", OLD)
-        if case != "it is linked":
+        if case != "slot is linked":
             put(location, b"bob", None)
-        for key in names if case == "another record has it" else ():
+        for key in names if case == "slot is reused" else ():
             put(location, key, FOREIGN)
 
     def acquire_late(stripe: int) -> int:
         other.resume()
         return int(acquire(stripe))
 
-    expected = {"it is linked": [b"bob"], "it is free": []}.get(case, names)
+    expected = {"slot is linked": [b"bob"], "slot is free": []}.get(case, names)
     was_interrupted, store = True, 0
     while was_interrupted:
         store += 1
@@ -471,7 +471,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
         lambda page, text: page.publish_encoded_rows(0, text),
         lambda page: (page.read_encoded_rows(0) or (0, OLD))[1],  # None while it is being changed
     ),
-    "a connection begins in the place of another": (
+    "a connection reuses a slot": (
         lambda: apply_all(
             *(FlowTable.create(0, 7), FlowTable.reset),
             *(
@@ -486,7 +486,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
         lambda: apply_all(
             FlowTable.create(0, 7),
             FlowTable.reset,
-            CHANGES["a connection begins in the place of another"][1],
+            CHANGES["a connection reuses a slot"][1],
         ),
         lambda table: table.mark_half_closed(0),
         lambda table: table.accepts_responses(8),
@@ -496,7 +496,7 @@ CHANGES: dict[str, tuple[Callable[[], Any], Action, Action]] = {
         lambda table: table.claim_row(1, 77, "udp worker", 9, "1.0"),
         ProcessTable.occupied_rows,
     ),
-    "a group takes the place of another": (lambda: members(TRUNK), give_away, size),
+    "a group reuses a slot": (lambda: members(TRUNK), give_away, size),
 }
 
 

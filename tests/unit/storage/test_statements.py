@@ -36,7 +36,7 @@ ROWS = {
     "newer": (marked(NEW + 1), False),
     "the newest": (marked("f" * 16), False),
     "of opensips": (None, True),
-    "of somebody else": ("a" * len(marked(NEW + 1)), True),
+    "written by another program": ("a" * len(marked(NEW + 1)), True),
     "of no version at all": (marked("z" * 16), True),
 }
 

@@ -96,11 +96,11 @@ def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
         listeners, times_ns = zip(*server.workers.arrivals, strict=True)
         assert {*listeners} == {FIRST_STREAM_LISTENER_ID}
         assert before_ns <= times_ns[0] <= time.time_ns()
-        assert times_ns[3:] == (0, 0), "it has not been received once more"
+        assert times_ns[3:] == (0, 0), "retransmissions have no receive timestamp"
         phone.close()
         server.run_iterations()
         server.loop.timers.fire_due(server.loop.now + 4.0)
-        assert len(server.workers.messages) == 5, "nobody waits for it any more"
+        assert len(server.workers.messages) == 5, "retransmission stops after the timeout"
 
 
 def test_cancel_is_retransmitted_although_its_invite_has_a_response() -> None:
@@ -180,20 +180,26 @@ def test_outgoing_connection_is_reused() -> None:
         server.send(to, REQUEST % (2, 2))
         server.run_iterations()
         with trunk.accept()[0] as accepted:
-            assert accepted.getpeername()[0] == "127.0.0.3", "it comes from where it is known"
+            assert accepted.getpeername()[0] == "127.0.0.3", (
+                "the connection uses the listener's address"
+            )
             server.run_iterations()
             assert accepted.recv(4096) == REQUEST % (1, 1) + REQUEST % (2, 2)
             server.send(to, REQUEST % (3, 3))
             server.run_iterations()
             assert accepted.recv(4096) == REQUEST % (3, 3)
-            assert server.events == [], "it can sleep"
+            assert server.events == [], "no event is pending"
             (flow,) = server.flows.list_open_flows()
             assert flow[2:6] == (False, FIRST_STREAM_LISTENER_ID, TCP, True)
             assert started_at <= flow.opened_at <= time.time()
             server.loop.timers.fire_due(server.loop.now + 60)
-            assert server.loop.connections, "who is called need not say anything"
+            assert server.loop.connections, (
+                "an outgoing connection is kept although the peer sends nothing"
+            )
         server.run_iterations()
-        assert (server.loop.connections, server.log.warnings) == ({}, []), "as it may"
+        assert (server.loop.connections, server.log.warnings) == ({}, []), (
+            "the peer may close the connection without a warning"
+        )
 
 
 def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -444,7 +450,7 @@ def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
         assert (len(server.workers.messages), len(server.loop.pending_handshakes)) == (8, 4)
         assert [
             pending_handshake.fd for pending_handshake in server.loop.pending_handshakes
-        ] == ready_fds[16:], "who came last"
+        ] == ready_fds[16:], "the newest connections are still queued"
         server.run_iterations(1)
         assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
@@ -511,7 +517,7 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
         caller.settimeout(5)
         with caller.accept()[0] as new_connection:
             server.run_iterations()
-            assert new_connection.recv(4096) == 2 * response, "by one connection"
+            assert new_connection.recv(4096) == 2 * response, "both responses use one connection"
 
 
 RINGING, CANCEL = (
@@ -524,7 +530,7 @@ IDLE_CASES: dict[str, tuple[tuple[bytes, ...], int]] = {
     "a request": ((REQUEST, RESPONSE), 120),
     "a registration": ((REQUEST, RESPONSE), 600),
     "more after 100 seconds": ((REQUEST, RESPONSE), 220),
-    "what is asked after 100 seconds": ((REQUEST, RESPONSE), 140),
+    "a request sent after 100 seconds": ((REQUEST, RESPONSE), 140),
     "a call that rings": ((REQUEST, RINGING), 220),
     "a call that rings, and no more": ((REQUEST, RINGING), 220),
     "a call that was given up": (
@@ -557,19 +563,23 @@ def test_idle_loop_sleeps() -> None:
         started_at = time.monotonic()
         assert server.loop.wait_for_events(0.05) == []
         assert time.monotonic() - started_at >= 0.05
-        assert not server.mailbox.inbox.wakeup_request_id(), "nobody has to wake it now"
+        assert not server.mailbox.inbox.wakeup_request_id(), "the wakeup request is withdrawn"
 
 
-@pytest.mark.parametrize("work", ["a message", "a greeting", "a timer", "a place to make"])
+@pytest.mark.parametrize(
+    "work", ["a message", "a pending handshake", "a timer", "a handshake slot to free"]
+)
 def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
     """If it slept, it would return with the event of the closed connection."""
-    with harness(proxies=("127.0.0.0/8",), handshakes=1 + (work != "a place to make")) as server:
+    with harness(
+        proxies=("127.0.0.0/8",), handshakes=1 + (work != "a handshake slot to free")
+    ) as server:
         caller = socket.create_connection(("127.0.0.1", server.port))
         server.run_iterations(2)
         loop, (connection,) = server.loop, server.loop.connections.values()
         if work == "a message":
             server.mailbox.put(bytes(8))
-        elif work == "a greeting":
+        elif work == "a pending handshake":
             loop.pending_handshakes.append(connection)
         elif work == "a timer":
             loop.timers.start(loop.now - 9, 4.0, connection, 1)
@@ -601,7 +611,7 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
             if later == 100:
                 phones["more after 100 seconds"].sendall(b"\r\n\r\n")
                 server.run_iterations(1)
-                source = left["what is asked after 100 seconds"].source
+                source = left["a request sent after 100 seconds"].source
                 server.send(from_ring(source), REQUEST % (2, 2))
             server.run_iterations(1)
             closed |= {name: later for name in left if left[name].state == STATE_CLOSED}
@@ -660,7 +670,7 @@ def test_half_close_returns_pending_requests_at_once() -> None:
         phone.close()
         server.send(source, RINGING % (1, 1))
         server.run_iterations()
-        assert not server.loop.connections, "nor does it read"
+        assert not server.loop.connections, "a write to the closed peer ends the connection"
 
 
 @pytest.mark.parametrize("notices", ["reading", "writing", "going on"])
@@ -709,7 +719,7 @@ def test_closed_connection_frees_its_buffers():
             b"",
             b"",
         )
-        assert phone.recv(99) == b"", "nothing overtakes what waits"
+        assert phone.recv(99) == b"", "no data is sent ahead of the queued data"
         server.loop.timers.fire_due(server.loop.now + 21)
         assert server.loop.timers.next_deadline() is None
         phone.close()
@@ -763,7 +773,7 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> N
         ports, results = [caller.getsockname()[1] for caller in callers], []
         for iteration in range(4):
             server.run_iterations(3)
-            assert server.events == [], "who waits does not wake it"
+            assert server.events == [], "a queued connection does not wake the loop"
             results.append([ports.index(c.source.port) for c in server.loop.connections.values()])
             if iteration == 1:
                 callers[0].sendall(b"PROXY UNKNOWN\r\n")

@@ -104,9 +104,9 @@ def test_duplicate_request_is_stored_once():
     assert (retransmitter.pending_cancel_count, retransmitter.pending_count) == (0, 1)
     hold(retransmitter, "phone", BYE, 0.3)
     timers.fire_due(0.6)
-    hold(retransmitter, "phone, come back", BYE, 0.7)
+    hold(retransmitter, "reconnected phone", BYE, 0.7)
     timers.fire_due(1.3)
-    assert resent == [("phone", BYE), ("phone, come back", BYE)]
+    assert resent == [("phone", BYE), ("reconnected phone", BYE)]
     assert (retransmitter.pending_count, retransmitter.has_pending_request("phone")) == (1, False)
 
 

@@ -467,12 +467,12 @@ def test_server_transport_error_is_reported_before_the_final_response(method, st
 def test_transaction_still_terminates_if_its_user_raises():
     class Raising(RecordingUser):
         def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-            raise ValueError("a mistake above")
+            raise ValueError("bug in the transaction user")
 
     bench = Bench()
     bench.user = Raising()
     bench.call()
-    with pytest.raises(ValueError, match="a mistake above"):
+    with pytest.raises(ValueError, match="bug in the transaction user"):
         bench.receive(response_message(200))
     bench.advance_to(32)
     assert bench.empty

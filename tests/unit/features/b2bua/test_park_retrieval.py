@@ -243,7 +243,7 @@ def assert_retrieved(harness: BlindTransfer, desk: DeskPhone) -> None:
     assert desk.received[-1].method == "INFO"
 
 
-@pytest.mark.parametrize("parker_action", ["answers", "is silent", "a worker dies"])
+@pytest.mark.parametrize("parker_action", ["answers", "does not respond", "a worker crashes"])
 def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, parker_action):
     harness = AttendedPark(tmp_path, policy=POLICY)
     harness.answer(harness.carrier, CARRIER_SDP)
@@ -251,7 +251,7 @@ def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, parker_action
     desk = call_parking_slot(harness)
     if parker_action == "answers":
         harness.send(harness.transferor, harness.transferor.reply(200, "BYE"))
-    elif parker_action == "a worker dies":
+    elif parker_action == "a worker crashes":
         harness.world.start_worker()
     assert_retrieved(harness, desk)
 

@@ -907,7 +907,7 @@ def test_declining_user_is_idle_while_others_ring(group):
     assert caller.blf_states == {"102": "terminated", "103": "confirmed"}
 
 
-@pytest.mark.parametrize("outcome", ["declines", "is given up", "is silent to the CANCEL"])
+@pytest.mark.parametrize("outcome", ["declines", "is cancelled", "ignores the CANCEL"])
 def test_first_user_of_serial_fork_is_idle_while_next_rings(group, outcome):
     caller, first, _ = group.phones.values()
     group.send(caller, caller.request("INVITE", "sip:300@example.com"))
@@ -917,11 +917,11 @@ def test_first_user_of_serial_fork_is_idle_while_next_rings(group, outcome):
         group.send(first, first.reply(486, "INVITE"))
     else:
         group.advance(5)
-    if outcome == "is given up":
+    if outcome == "is cancelled":
         group.send(first, first.reply(200, "CANCEL"))
         group.send(first, first.reply(487, "INVITE"))
     rings(group, "103")
-    if outcome == "is silent to the CANCEL":
+    if outcome == "ignores the CANCEL":
         group.advance(33)
     assert caller.blf_states == {"102": "terminated", "103": "early"}
 

@@ -211,7 +211,7 @@ def test_notifier_iteration_does_limited_work(harness, monkeypatch):
 def test_refresh_keeps_to_tag_and_route_set(harness):
     """A new initial SUBSCRIBE with the same identifiers brings its own tag and route set."""
     phone, subscriptions = harness.phones["101"], harness.world.worker.dialog_tracker.subscriptions
-    names = {"call_id": "lamp", "from": "<sip:101@example.com>;tag=1"}
+    names = {"call_id": "blf1", "from": "<sip:101@example.com>;tag=1"}
     for route in ("<sip:192.0.2.1;lr>", "<sip:192.0.2.7;lr>"):
         phone.subscriptions.clear()
         first = harness.subscribe("101", "102", headers=f"Record-Route: {route}", **names)

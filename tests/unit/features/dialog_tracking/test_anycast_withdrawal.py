@@ -106,13 +106,13 @@ def test_node_that_got_all_failures_continues_despite_remote_ringing(tmp_path):
     ("case", "leaves"),
     [
         ("bob rings", True),
-        ("another one rings", True),
-        ("it has failed", True),
+        ("another phone rings", True),
+        ("the branch has failed", True),
         ("no address is shared", False),
-        ("nobody has heard anything", False),
-        ("bob rings, then the desk is heard here", True),
-        ("another one rings, then the desk is heard here", False),
-        ("bob rings for a dead node, then the desk is heard here", False),
+        ("nobody has responded", False),
+        ("bob rings, then the desk responds here", True),
+        ("another phone rings, then the desk responds here", False),
+        ("bob rings for a dead node, then the desk responds here", False),
     ],
 )
 def test_which_node_keeps_the_call(tmp_path, case, leaves):

@@ -62,7 +62,7 @@ def test_second_call_with_same_key_is_deleted_by_its_callers_tag(tmp_path):
     proxy.send(carol, carol.request("INVITE", call.bob.aor, **names))
     call.reply(call.bob, 486, "INVITE"), call.sweep()
     assert call.relay.pop_commands() == ["offer alice2 6000", "delete alice2"]
-    assert len(call.relay.calls) == 1, "the first one goes on"
+    assert len(call.relay.calls) == 1, "the first call continues"
 
 
 def test_retransmitted_2xx_has_same_sdp_from_any_worker(call):
@@ -89,7 +89,9 @@ def test_replacement_worker_completes_call_without_seeing_invite(call, status):
     ]
     call.request(call.bob, "INVITE", sdp(5004))
     call.proxy.restart()
-    assert call.reply(call.alice, status, "INVITE", sdp(4004)) == 4004, "what she could do instead"
+    assert call.reply(call.alice, status, "INVITE", sdp(4004)) == 4004, (
+        "SDP in a failure response is forwarded unchanged"
+    )
     assert call.relay.pop_commands()[1:] == ["offer bob alice2 5000", "answer bob alice2 4000"]
 
 
@@ -118,7 +120,7 @@ def test_rejected_offer_is_rolled_back(call, status):
     undone = ["offer bob alice2 5000", "answer bob alice2 4000"]
     assert call.relay.pop_commands() == ["offer bob alice2 5002", *undone]
     call.request(call.bob, "UPDATE"), call.reply(call.alice, status, "UPDATE")
-    assert call.relay.pop_commands() == [], "there is nothing more to undo"
+    assert call.relay.pop_commands() == [], "nothing is left to roll back"
     call.request(call.bob, "INVITE", sdp(5004)), call.reply(call.alice, status, "INVITE")
     assert call.relay.pop_commands() == ["offer bob alice2 5004", *undone]
 
@@ -273,7 +275,9 @@ def test_invite_waiting_for_relay_survives_worker_crash(call):
     call.relay.defers_responses = True
     call.send_invite()
     call.proxy.wait(0.3)
-    assert call.alice.received[-1].cseq_method == "REGISTER", "or it would not ask again"
+    assert call.alice.received[-1].cseq_method == "REGISTER", (
+        "no 100 yet, so the caller retransmits"
+    )
     call.proxy.restart()
     call.relay.defers_responses = False
     sent = call.proxy.send(call.alice, call.alice.history[-1])
@@ -481,7 +485,9 @@ def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
         assert call.relay.commands[-1][b"via-branch"] == phone.last("INVITE").branch
     call.request(carol, "INVITE", sdp(6002)), call.reply(call.alice, 200, "INVITE", sdp(4002))
     protocols = [command[b"transport-protocol"] for command in call.relay.commands[-3:]]
-    assert protocols == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], "each side's, whoever asks"
+    assert protocols == [b"RTP/AVP", b"RTP/AVP", b"RTP/SAVP"], (
+        "each party keeps its profile, whichever one offers"
+    )
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_relay):
     proxy.relay.commands.clear()
     call.request(carol, "INVITE", sdp(6002))
     assert [command[b"ICE"] for command in proxy.relay.commands] == [ice for _, ice in commands], (
-        "later too"
+        "a re-INVITE uses the same ICE options"
     )
 
 
@@ -127,7 +127,7 @@ def test_bridged_sdp_passes_through_both_relays(tmp_path):
     proxy.relay.pop_commands()
     assert call.reply(carol, 488, "INVITE") == 0
     undone = {command.rpartition(" ")[0] for command in proxy.relay.pop_commands()}
-    assert len(undone) == 4, "offer and answer of before, in both calls"
+    assert len(undone) == 4, "the previous offer and answer are restored in both calls"
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -171,7 +171,9 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
         call.request(phone, "INVITE", sdp(port), uri="sip:701@example.com", is_initial=True)
         proxy.send(phone, phone.ack(phone.final_response()))
     assert port_in(call.bob.final_response()) == 10_009
-    assert call.bob.last("INVITE").body == b"", "his engine makes of his offer what she gets"
+    assert call.bob.last("INVITE").body == b"", (
+        "the retriever is asked for an offer, which must pass its relay"
+    )
 
 
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
@@ -183,4 +185,6 @@ def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     )
     proxy.deliver(proxy.world.collect())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), proxy.wait(0)
-    assert port_in(call.alice.last("ACK")) == 24_000, "offer and answer have passed it"
+    assert port_in(call.alice.last("ACK")) == 24_000, (
+        "the offer and the answer have passed the relay"
+    )

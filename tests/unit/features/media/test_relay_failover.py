@@ -58,7 +58,7 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     call.request(call.alice, "INVITE", sdp(4002))
     first.failure = b""
     call.reply(call.bob, 183, "INVITE"), first.pop_commands()
-    assert len(first.calls) == 1, "they talk there until the offer has its answer"
+    assert len(first.calls) == 1, "media stays on the first relay until the offer is answered"
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     call.request(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
     media = call.proxy.world.worker.features.get(MediaAnchor)
@@ -163,7 +163,9 @@ def test_packet_counts_of_two_relays_are_summed(pair):
         "caller": {"packets": 18},
         "callee": {"packets": 9},
     }
-    assert first.pop_commands()[-1] == "delete alice2", "or it would not say who was heard"
+    assert first.pop_commands()[-1] == "delete alice2", (
+        "the delete has the caller's tag, or it returns no statistics"
+    )
 
 
 def test_reoffer_carries_all_options_for_restarted_relay(tmp_path):
@@ -174,7 +176,7 @@ def test_reoffer_carries_all_options_for_restarted_relay(tmp_path):
     assert offer[b"direction"] == [b"outside", b"inside"]
     assert offer[b"record-call"] == b"yes"
     assert offer[b"address-family"] == b"IP4"
-    assert b"via-branch" not in offer, "it is for one phone anyway"
+    assert b"via-branch" not in offer, "a re-INVITE is not forked"
 
 
 def test_callee_is_offered_codecs_named_by_policy(tmp_path):
@@ -239,7 +241,7 @@ def test_each_fork_is_offered_its_own_address_family(tmp_path):
     call.request(call.alice, "INVITE", sdp(4002))
     assert call.relay.commands[-1][b"address-family"] == b"IP6"
     call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000))
-    assert b"via-branch" not in call.relay.commands[-1], "he answers the offer for all"
+    assert b"via-branch" not in call.relay.commands[-1], "the answer is to the shared offer"
 
 
 def test_webrtc_and_plain_phones_each_get_a_suitable_offer(tmp_path):
@@ -257,7 +259,7 @@ def test_webrtc_and_plain_phones_each_get_a_suitable_offer(tmp_path):
     call.request(browsers[0], "INVITE", sdp(6000), uri=call.alice.aor, is_initial=True)
     call.reply(call.alice, 180, "INVITE", sdp(4000))
     assert call.relay.commands[-1][b"ICE"] == b"force"
-    assert b"via-branch" in call.relay.commands[-2], "a browser's offer is for one phone alone"
+    assert b"via-branch" in call.relay.commands[-2], "an offer for a browser is per branch"
     call.reply(call.alice, 200, "INVITE", sdp(4002))
     assert call.relay.commands[-1][b"ICE"] == b"force"
 
@@ -344,7 +346,7 @@ def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
     call.request(call.alice, "INVITE", sdp(4004))
     assert call.alice.received[-1].status == 500
     call.proxy.world.worker.features[MediaAnchor].relay_client.tick()
-    assert call.relay.pop_commands() == ["offer alice2 bob 4004"], "and it keeps the call"
+    assert call.relay.pop_commands() == ["offer alice2 bob 4004"], "no rollback and no delete"
 
 
 @pytest.mark.parametrize(
@@ -371,7 +373,7 @@ def test_200_without_sdp_selects_early_media_of_its_fork(tmp_path, phone, status
     call.reply(phones[phone], status, method)
     assert call.relay.pop_commands() == commands
     call.proxy.send(phones[phone], phones[phone].last_sent(str(status)))
-    assert call.relay.pop_commands() == [], "he has said so before"
+    assert call.relay.pop_commands() == [], "the relay already has this answer"
 
 
 def test_prack_without_sdp_does_not_request_an_offer(tmp_path):
@@ -417,7 +419,7 @@ def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     call.request(call.alice, "INVITE", sdp(4002))
     call.proxy.wait(1)
     assert first.name not in [name for name, _ in relay_client.deferred_session_deletes], (
-        "it has the call until an answer"
+        "the first relay keeps the call until the offer is answered"
     )
 
 

@@ -103,7 +103,7 @@ def test_deferred_deletes_are_sent_in_limited_batches(call):
     relay_client.tick()
     assert call.relay.pop_commands() == ["delete"] * MAX_SESSION_DELETES_PER_TICK
     assert relay_client.deferred_session_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
-        "an engine may never come back"
+        "the queue is limited, because a relay may never recover"
     )
 
 
@@ -127,7 +127,7 @@ def test_disabled_relay_gets_no_new_calls(tmp_path):
         call.send_invite()
         call.reply(call.bob, 486, "INVITE")
     assert (len(disabled.pop_commands()), len(other.pop_commands())) == (0, 6)
-    assert disabled.name in relay_client.relays_by_name, "calls that it has go on"
+    assert disabled.name in relay_client.relays_by_name, "its existing calls continue"
 
 
 def test_relays_share_calls_by_weight(tmp_path):
@@ -150,7 +150,7 @@ def test_call_fails_immediately_if_all_relays_are_disabled(call):
     relay_client.set_relays({1: [*relay_client.relays_by_name.values()]})
     assert [*relay_client.sets] == [1]
     assert relay_client.select_relays(b"call", 0).next_gateway(0) is None, (
-        "a reload has taken that set away"
+        "a reload has removed that set"
     )
 
 
@@ -170,7 +170,9 @@ def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     before = tracker.get_dialog(key)
     assert media.reload_dialog(before) is not None
     media.on_session_deleted(before, b"", "", {})
-    assert call.request(call.alice, "INVITE", sdp(4002)) == 14002, "it has come back to life"
+    assert call.request(call.alice, "INVITE", sdp(4002)) == 14002, (
+        "the new call keeps its media session"
+    )
     before.did = bytes(16)
     assert media.reload_dialog(before) is None
 
@@ -197,7 +199,7 @@ def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
     assert relay_client.is_relay_down(call.relay.name)
     call.relay.pop_commands()
     call.sweep()
-    assert call.relay.pop_commands() == [], "nobody asks it but for whether it is there"
+    assert call.relay.pop_commands() == [], "a relay that is down gets only pings"
     call.relay.is_unresponsive = False
     relay_client.tick()
     call.sweep()

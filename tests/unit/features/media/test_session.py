@@ -122,7 +122,7 @@ def test_repeated_answer_is_served_from_cache():
     assert session.cached_sdp_answer(bob, b"another") == b""
     assert session.cached_sdp_answer(carol, b"yes") == b""
     assert session.cached_sdp_answer(build_message("UPDATE", "bob", "alice"), b"yes") == b"", (
-        "an offer like his answer"
+        "a new offer with the same SDP as the answer"
     )
 
 

@@ -216,7 +216,7 @@ def test_timeout_yields_408_and_unregistered_user_480(tmp_path, timeout, fails_a
     assert kit.request("OPTIONS", "sip:nobody@example.com")[-1].line == "200 480"
     (message,) = kit.request("OPTIONS", "sip:other@198.51.100.7")
     assert str(message) == "198.51.100.7:5060 MESSAGE sip:other@198.51.100.7"
-    kit.answer(message, 100, "which says nothing")
+    kit.answer(message, 100, "Trying")
     assert kit.advance(fails_after_s)[-1].line == "200 408"
 
 

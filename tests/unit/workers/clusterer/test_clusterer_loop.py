@@ -146,7 +146,7 @@ class World:
             self.now = max(self.now, min(self.peer_at, step_at))
             if step_at <= self.now:
                 _, label, action = self.steps.popleft()
-                self.log_lines.append(f"{self.now} {label}, after {self.iterations} turns")
+                self.log_lines.append(f"{self.now} {label}, after {self.iterations} iterations")
                 action()
                 self.peer_at = self.now
             if self.now >= self.peer_at:
@@ -164,7 +164,7 @@ class World:
         bad = tables.process_table.counter_total(CLUSTER_BAD_FRAMES)
         reason = page["clusters"][0]["status"]["why"].partition(":")[0]
         state = (
-            f"{reason}, {page['answers']}, bad frames {bad}, acts for {active}, node 2: {holders}"
+            f"{reason}, {page['answers']}, bad frames {bad}, active for {active}, node 2: {holders}"
         )
         if state != self.last_state:
             self.last_state = state
@@ -201,7 +201,7 @@ def world(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Iter
     )
     clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
     monkeypatch.setattr(
-        ChildProcessContext, "heartbeat", lambda _: world.call_counts.update(["sign of life"])
+        ChildProcessContext, "heartbeat", lambda _: world.call_counts.update(["heartbeat"])
     )
     monkeypatch.setattr(module, "ClusterBus", lambda *_: world)
     monkeypatch.setattr(module, "ZmqEpollPoller", lambda: naps)
@@ -219,8 +219,8 @@ EVENT = bytes((InternalMessage.HISTORY_EVENT,)) + b"event"
 FOREIGN = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
 ROWS_RESPONSE = encode(Frame(FrameKind.PROVISIONED_ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
 TIMELINE = """
-0 not synced, {}, bad frames 0, acts for [], node 2: [0, 0]
-0 an event waits for node 2, after 1 turns
+0 not synced, {}, bad frames 0, active for [], node 2: [0, 0]
+0 an event waits for node 2, after 1 iterations
 1 node 7: HELLO 0.0
 2 node 2: HELLO 0.0
 2 node 7: WELCOME 0
@@ -237,54 +237,54 @@ TIMELINE = """
 552 node 2: SNAPSHOT_END
 552 node 7: SNAPSHOT_ACK
 552 node 7: ACK 0 whole
-5250 synced, {}, bad frames 0, acts for [], node 2: [0, 0]
+5250 synced, {}, bad frames 0, active for [], node 2: [0, 0]
 5251 node 2: SNAPSHOT_REQUEST
 5251 node 7: SNAPSHOT_END
 5252 node 2: SNAPSHOT_ACK
 5252 node 2: ACK 0 whole
-8000 all is synced, after 199 turns
-9000 a telephone registers here, after 202 turns
+8000 all is synced, after 199 iterations
+9000 a phone registers here, after 202 iterations
 9000 node 7: DATA 1
 9001 node 2: ACK 1 whole
-9100 one registers there, after 204 turns
+9100 one registers at node 2, after 204 iterations
 9100 node 2: DATA 1
 9100 node 7: ACK 1 whole
-9200 many register here, after 206 turns
+9200 many register here, after 206 iterations
 9200 node 7: DATA 28
-9201 one more, after 207 turns
+9201 one more, after 207 iterations
 9201 node 2: ACK 29 whole
 9205 node 7: DATA 1
 9206 node 2: ACK 30 whole
-9300 many register there, after 211 turns
+9300 many register at node 2, after 211 iterations
 9300 node 2: DATA 28
 9300 node 7: ACK 29 whole
-9302 one here, after 212 turns
+9302 one here, after 212 iterations
 9305 node 7: DATA 1
 9306 node 2: ACK 31 whole
-9400 a pipe lets somebody pass, after 216 turns
+9400 a pipe admits a request, after 216 iterations
 9625 node 7: COUNTS 1
-10050 the tag is given to this node, after 220 turns
-10050 synced, {'5': ''}, bad frames 0, acts for ['vip'], node 2: [7, 0]
+10050 the tag is given to this node, after 220 iterations
+10050 synced, {'5': ''}, bad frames 0, active for ['vip'], node 2: [7, 0]
 10200 node 7: COUNTS 0
-10500 an address comes, after 223 turns
-10500 synced, {'5': ''}, bad frames 0, acts for ['vip', 'near'], node 2: [7, 7]
-10600 it leaves, after 224 turns
-10600 synced, {'5': ''}, bad frames 0, acts for ['vip'], node 2: [7, 0]
-10700 the tag is given to node 2, after 226 turns
-10700 synced, {'5': ''}, bad frames 0, acts for [], node 2: [2, 0]
-10800 rows go there, after 229 turns
+10500 the virtual IP is added, after 223 iterations
+10500 synced, {'5': ''}, bad frames 0, active for ['vip', 'near'], node 2: [7, 7]
+10600 the virtual IP is removed, after 224 iterations
+10600 synced, {'5': ''}, bad frames 0, active for ['vip'], node 2: [7, 0]
+10700 the tag is given to node 2, after 226 iterations
+10700 synced, {'5': ''}, bad frames 0, active for [], node 2: [2, 0]
+10800 rows are sent, after 229 iterations
 10800 node 7: PROVISIONED_ROWS
-10900 and come, after 230 turns
-11000 frames of another cluster come, after 234 turns
-12000 synced, {'5': ''}, bad frames 2, acts for [], node 2: [2, 0]
-12000 nothing happens, after 240 turns
-21000 node 2 leaves, after 288 turns
+10900 rows arrive, after 230 iterations
+11000 foreign frames arrive, after 234 iterations
+12000 synced, {'5': ''}, bad frames 2, active for [], node 2: [2, 0]
+12000 nothing happens, after 240 iterations
+21000 node 2 leaves, after 288 iterations
 21000 node 2: BYE
-21200 synced, {'5': ''}, bad frames 2, acts for ['vip'], node 2: [2, 0]
-21500 nobody can hear of a telephone, after 293 turns
-22000 the server is stopping, after 298 turns
+21200 synced, {'5': ''}, bad frames 2, active for ['vip'], node 2: [2, 0]
+21500 a phone registers without a peer, after 293 iterations
+22000 the server is stopping, after 298 iterations
 24000 node 7: BYE
-set_peers 1, sign of life 496, authenticate_peers 496, reopen_failed_connections 43, close 1
+set_peers 1, heartbeat 496, authenticate_peers 496, reopen_failed_connections 43, close 1
 """
 
 
@@ -316,23 +316,23 @@ def test_clusterer_follows_expected_timeline(world, context, lines):
         (
             (0, "an event waits for node 2", lambda: context.clusterer_mailbox.put(EVENT)),
             (8_000, "all is synced", int),
-            (9_000, "a telephone registers here", lambda: register_locally(1)),
-            (9_100, "one registers there", lambda: register_at_peer(1)),
+            (9_000, "a phone registers here", lambda: register_locally(1)),
+            (9_100, "one registers at node 2", lambda: register_at_peer(1)),
             (9_200, "many register here", lambda: register_locally(*MANY)),
             (9_201, "one more", lambda: register_locally(30)),
-            (9_300, "many register there", lambda: register_at_peer(*MANY)),
+            (9_300, "many register at node 2", lambda: register_at_peer(*MANY)),
             (9_302, "one here", lambda: register_locally(31)),
-            (9_400, "a pipe lets somebody pass", lambda: admit(world.now)),
+            (9_400, "a pipe admits a request", lambda: admit(world.now)),
             (10_050, "the tag is given to this node", lambda: context.clusterer_mailbox.put(order)),
-            (10_500, "an address comes", lambda: world.addresses.change({VIP})),
-            (10_600, "it leaves", lambda: world.addresses.change(set())),
+            (10_500, "the virtual IP is added", lambda: world.addresses.change({VIP})),
+            (10_600, "the virtual IP is removed", lambda: world.addresses.change(set())),
             (10_700, "the tag is given to node 2", lambda: activate("vip", 0, WALL)),
-            (10_800, "rows go there", lambda: context.clusterer_mailbox.put(ROWS)),
-            (10_900, "and come", lambda: world.inbox.append(ROWS_RESPONSE)),
-            (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
+            (10_800, "rows are sent", lambda: context.clusterer_mailbox.put(ROWS)),
+            (10_900, "rows arrive", lambda: world.inbox.append(ROWS_RESPONSE)),
+            (11_000, "foreign frames arrive", lambda: world.inbox.extend([FOREIGN] * 2)),
             (12_000, "nothing happens", int),
             (21_000, "node 2 leaves", world.leave),
-            (21_500, "nobody can hear of a telephone", lambda: register_locally(32)),
+            (21_500, "a phone registers without a peer", lambda: register_locally(32)),
             (22_000, "the server is stopping", lambda: os.eventfd_write(context.stop_fd, 1)),
             (99_000, "", int),
         )
@@ -484,7 +484,7 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, context, lines
         os.eventfd_write(context.supervisor_liveness_fd, 1)
 
     world.steps += [(1_530, "a reload", lambda: os.eventfd_write(context.wakeup_fd, 1))]
-    world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
+    world.steps += [(1_531, "", int), (1_555, "the supervisor exits", die), (9_000, "", int)]
     assert process.serve() == 0
     last_lines = world.log_lines[-6:]
     before, after = (int(line.split()[-2]) for line in last_lines[:2])

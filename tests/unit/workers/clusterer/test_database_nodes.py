@@ -57,7 +57,7 @@ class Table:
         self.results: list[tuple[int, str]] = []
         commands: Any = SimpleNamespace(
             replay_saved_commands=lambda: self.calls.append("resume"),
-            clear_node_removals=lambda: self.calls.append("read anew"),
+            clear_node_removals=lambda: self.calls.append("clear removals"),
             publish_command_result=lambda *result: self.results.append(result),
         )
         self.nodes = NodeListLoader(topology, commands)
@@ -65,7 +65,7 @@ class Table:
 
     def on_nodes(self, nodes: list[ClusterNode]) -> None:
         self.node_lists.append(nodes)
-        self.calls.append("take")
+        self.calls.append("set nodes")
 
     def serve(self, *rows: FieldValues, status: int = QueryStatus.ANSWERED) -> list[int]:
         """Serve `rows` at the next poll and return the IDs of the enabled nodes."""
@@ -106,16 +106,16 @@ def test_a_node_joins_and_leaves_by_its_row_alone(table):
 def test_node_commands_survive_table_changes(table):
     """A removed node does return when an operator reloads the table."""
     table.serve(row(1), row(2))
-    assert table.calls == ["write", "take", "resume"]
+    assert table.calls == ["write", "set nodes", "resume"]
     table.nodes.reload(7)
     table.serve(row(1), row(2))
-    assert table.calls[3:] == ["read anew", "take", "resume"]
+    assert table.calls[3:] == ["clear removals", "set nodes", "resume"]
     table.calls.clear()
     table.serve(row(1), row(2))
     assert table.calls == []
     table.nodes = NodeListLoader(table.topology, table.nodes._command_executor)
     table.nodes.tick(table.now)
-    assert table.calls == ["take", "resume"], (
+    assert table.calls == ["set nodes", "resume"], (
         "the saved node list applies until the database responds"
     )
     assert [node.node_id for node in table.node_lists[-1]] == [1, 2]

@@ -111,7 +111,7 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
             )
         assert (requester.active_lookup_count, len(requester.push_tasks)) == (2, 3)
         await finish_queries(requester)
-        assert time.monotonic() - started_at > 0.039, "each has had its time"
+        assert time.monotonic() - started_at > 0.039, "each request got its full timeout"
 
     results = play(ask)
     assert results[:3] == [
@@ -165,7 +165,7 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
             == requester.child.log.on_asyncio_exception
         )
         assert asyncio.get_running_loop().remove_reader(requester.mailbox.eventfd), (
-            "workers wake it"
+            "the mailbox eventfd is watched"
         )
         requester.push_tasks.add(push := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)

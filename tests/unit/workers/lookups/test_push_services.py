@@ -132,7 +132,9 @@ def test_apns_push_for_call(play, keys):
         (head, body), (again, _) = fake.requests
         assert head[":path"] == "/3/device/00fc13ad"
         assert (head["apns-topic"], head["apns-push-type"]) == ("org.example.phone.voip", "voip")
-        assert (head["apns-priority"], head["apns-expiration"]) == ("10", "0"), "now or never"
+        assert (head["apns-priority"], head["apns-expiration"]) == ("10", "0"), (
+            "deliver at once or discard"
+        )
         payload = json.loads(body)
         assert payload.pop("aps") == {"call-id": "c1", "loc-key": "IC_MSG", "loc-args": ["Alice"]}
         assert payload == PAYLOAD_FIELDS
@@ -223,7 +225,7 @@ def test_rejected_auth_token_is_renewed(play, push, rejection):
         assert await pushes == [200] * 5
         assert len({head.get("authorization", "") for head, _ in fake.requests} - {""}) == 2
         refused.add(fake.requests[-1][0]["authorization"])
-        assert await services.send(push) == 200, "one that has worked is replaced at once"
+        assert await services.send(push) == 200, "a token that worked before is renewed at once"
 
     play(ask)
 
@@ -249,10 +251,10 @@ def test_auth_token_lifetime_meets_apple_limits():
     for minutes, is_new in ((20, False), (59, True), (-60, True)):
         credentials.token, credentials.created_at = "old", time.time() - 60 * minutes
         assert (asyncio.run(credentials.get()) != "old") == is_new
-    assert credentials.renewal_backoff_s == 0, "none was refused"
+    assert credentials.renewal_backoff_s == 0, "no token was rejected"
     credentials.token, credentials.created_at = "new", time.time() - 60
     assert asyncio.run(credentials.get(rejected_token="old")) == "new", (
-        "a late refusal of the one before"
+        "a late rejection of the previous token"
     )
 
 
@@ -327,7 +329,7 @@ def test_token_renewals_are_limited_when_all_are_rejected(play):
         services.apple_team_id = "TEAM123456"
         assert [await services.send(APPLE) for _ in range(20)] == [403] * 20
         assert len({head["authorization"] for head, _ in fake.requests}) <= 4
-        assert len(fake.requests) < 20 + 4, "a push is sent again with a new one only"
+        assert len(fake.requests) < 20 + 4, "a push is resent only with a new token"
 
     play(ask)
 
@@ -383,9 +385,11 @@ def test_fcm_push_for_call(play, keys):
         audience = services.google_account["token_uri"]
         claims = jwt.decode(signed, keys[1].public_key(), ["RS256"], audience=audience)
         assert claims["iss"] == "us@example"
-        assert claims["exp"] - claims["iat"] == 3_600, "the most that Google takes"
+        assert claims["exp"] - claims["iat"] == 3_600, "the longest lifetime that Google accepts"
         android = json.loads(body)["message"]["android"]
-        assert android == {"priority": "high", "ttl": "30s"}, "or a sleeping phone gets it later"
+        assert android == {"priority": "high", "ttl": "30s"}, (
+            "at normal priority a sleeping phone gets the push late"
+        )
         assert head[":path"] == "/v1/projects/example/messages:send"
         assert head["authorization"] == "Bearer abc"
         message = json.loads(body)["message"]

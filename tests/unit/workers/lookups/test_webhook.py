@@ -76,7 +76,7 @@ def send(context, receiver) -> Callable[[int], WebhookSender]:
                 assert webhook.open_outbox()
                 is_waiting = webhook.outbox.pending_event_count > 0
                 assert await webhook.deliver_next_batch(session) == is_waiting, (
-                    "or it rests, or never does"
+                    "the result says whether events were waiting"
                 )
             return webhook
 
@@ -124,7 +124,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(context, outbox, rece
     send(24)
     assert (outbox.last_delivered_sequence, {*receiver.accepted}) == (16, {16})
     assert counter_value(context, WEBHOOK_DROPPED) == 15, (
-        "the last waits for proof that others are taken"
+        "the last rejected event is kept until another one is accepted"
     )
 
 
@@ -152,7 +152,9 @@ def test_transiently_rejected_event_is_resent(context, outbox, receiver, send):
     send(5)
     assert (outbox.pending_event_count, counter_value(context, WEBHOOK_DROPPED)) == (0, 0)
     assert set(receiver.accepted) == {1, 2}
-    assert [count for _, _, count in receiver.requests[:2]] == [2, 1], "half of what was sent"
+    assert [count for _, _, count in receiver.requests[:2]] == [2, 1], (
+        "the rejected batch is halved"
+    )
 
 
 @pytest.mark.parametrize("status", [302, 400, 401, 404, 500, 503])
@@ -179,10 +181,10 @@ def test_backoff_is_reset_when_server_recovers(context, outbox, receiver, send, 
     receiver.status_for = lambda _: 503 if len(receiver.requests) < 10 else 200
     assert [send(attempts).backoff_s for attempts in (1, 2, 3, 4)] == [1, 2, 4, 0]
     assert counter_value(context, WEBHOOK_FAILURES) == 9
-    assert counter_value(context, WEBHOOK_WAITING) == 40, "at the last look"
+    assert counter_value(context, WEBHOOK_WAITING) == 40, "as of the last attempt"
     assert "webhook recovered waiting=24" in lines[-1]
     assert sum("webhook delivery failed code=503" in line for line in lines) == 4, (
-        "each sender says it once"
+        "each sender logs it once"
     )
 
 
@@ -266,7 +268,7 @@ def test_batch_size_is_limited_in_bytes(context):
     outbox.last_delivered_sequence = 30
     add(outbox, range(30, 32), b'{"type":"%b"}' % (b"x" * (1 << 20)))
     assert [event.sequence_number for event in WebhookSender(context).next_batch(outbox)] == [31], (
-        "but never empty"
+        "a batch has at least one event"
     )
 
 
@@ -287,7 +289,9 @@ def test_the_same_events_have_the_same_id_whenever_they_are_sent():
     first, again = (build_webhook_headers(b"{}", "", now) for now in (1, 2))
     assert again == {**first, "webhook-timestamp": "2"}
     assert build_webhook_headers(b"[]", "", 1)["webhook-id"] != first["webhook-id"]
-    assert len(first["webhook-id"]) == len("msg_") + 32, "or a receiver drops others as known"
+    assert len(first["webhook-id"]) == len("msg_") + 32, (
+        "a short ID would collide, and receivers drop duplicates"
+    )
 
 
 def test_recreated_outbox_file_is_reopened(context, outbox):

@@ -186,18 +186,18 @@ def test_notifier_restart_clears_list_of_watchers_over_limit(harness):
     assert harness.run_notifier().keys() == {InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT}
 
 
-@pytest.mark.parametrize("cause", ["its writer died", "it fell behind", "it is told"])
+@pytest.mark.parametrize("cause", ["writer crash", "ring overrun", "normal change"])
 def test_removed_dialog_clears_blf_state(harness, cause):
     harness.watch(), harness.ring()
     assert b"confirmed" in harness.notified_bodies()[-1]
     harness.run_notifier(70)
     tables, key = harness.context.tables, harness.call.key
-    if cause != "it is told":
+    if cause != "normal change":
         tables.dialogs.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
     assert tables.dialogs.commit(key, tables.dialogs.read_with_commit_stamp(key)[1], None, 0, 0)
-    if cause == "its writer died":
+    if cause == "writer crash":
         tables.changes.append_stripe_change(DIALOGS, 0)
-    elif cause == "it fell behind":
+    elif cause == "ring overrun":
         for _ in range(CHANGE_RING_CAPACITY_UNITS + 1):
             tables.changes.append_change(LOCATION, b"somebody")
     assert b"confirmed" not in harness.notified_bodies()[-1]

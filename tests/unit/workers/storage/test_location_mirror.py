@@ -420,7 +420,7 @@ def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
 
 @pytest.mark.parametrize(
     ("event_", "expected"),
-    [("loaded", "abc"), ("removal heard", "bc"), ("removed while we were stopped", "bc")],
+    [("loaded", "abc"), ("removal received", "bc"), ("removed while we were stopped", "bc")],
 )
 def test_concurrent_register_and_database_change_are_both_kept(
     mirror, context, editor, monkeypatch, event_, expected
@@ -428,7 +428,7 @@ def test_concurrent_register_and_database_change_are_both_kept(
     """A worker changes the record between the mirror's read and its commit."""
     table, name = (
         mirror.table,
-        "commit_location_record" if event_ == "removal heard" else "commit_bindings",
+        "commit_location_record" if event_ == "removal received" else "commit_bindings",
     )
     commit = getattr(location_mirror, name)
 
@@ -443,7 +443,7 @@ def test_concurrent_register_and_database_change_are_both_kept(
     monkeypatch.setattr(location_mirror, name, come_between)
     if event_ == "loaded":
         table.commit(AOR, table.read_with_commit_stamp(AOR)[1], None, 0, 0)
-    elif event_ == "removal heard":
+    elif event_ == "removal received":
         tombstone = make_binding_tombstone(phone(b"sip:a@h"), NOW, 8)
         tombstone.version = record_version_for_time(NOW + 2)
         mirror.database.run_in_transaction(

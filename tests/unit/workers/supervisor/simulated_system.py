@@ -261,7 +261,7 @@ class System:
         self.worker_table = self.property.tables.worker_table
         self.machine.at_each_wait = self.step_children
         self.calls: dict[int, int] = {}  # calls in progress, by worker position
-        self.reluctant: set[int] = set()  # generations whose workers do not become ready
+        self.unready: set[int] = set()  # generations whose workers do not become ready
         self.failing: set[int] = set()  # generations whose workers cannot start
         self.mute: set[int] = set()  # workers that exit instead of reporting ready
         self.lingering: set[int] = set()  # generations whose workers are slow to exit
@@ -322,7 +322,7 @@ class System:
         if order is WorkerCommand.EXIT:
             self.machine.end(slot.pid, ExitCode.OK)
         elif order is WorkerCommand.INITIALIZE:
-            if slot.generation not in self.reluctant:
+            if slot.generation not in self.unready:
                 self.worker_table.report_phase(index, WorkerPhase.READY)
         elif order is WorkerCommand.SERVE:
             self.worker_table.report_phase(index, WorkerPhase.SERVING)

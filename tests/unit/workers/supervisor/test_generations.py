@@ -232,7 +232,7 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     generations = system.generations
     for _ in range(2):
         generations.start_generation("a signal", 3, (OTHER,))
-        generations.abandon_new_generation("they fail")
+        generations.abandon_new_generation("workers failed")
     family = ChildProcesses(system.supervisor.slots, generations.all_generations)
     after = WorkerGenerations(system.property, system.machine, family, id)
     assert (after.target_worker_count, after.serving.number, after.draining) == (

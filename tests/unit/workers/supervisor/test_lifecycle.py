@@ -251,32 +251,32 @@ class RecordedSupervisor(System):
             elif word.isupper():  # signals joined by + arrive together
                 yield self.send(*(getattr(signal, f"SIG{name}") for name in word.split("+")))
             else:
-                yield lambda word=word, rest=rest: getattr(self, f"let_{word}")(*rest)
+                yield lambda word=word, rest=rest: getattr(self, f"on_{word}")(*rest)
 
-    def let_be(self, behaviour: str, generation: str) -> None:
-        """Make a generation's workers failing, reluctant, lingering or busy."""
+    def on_make(self, behaviour: str, generation: str) -> None:
+        """Make a generation's workers failing, unready, lingering or busy."""
         getattr(self, behaviour).add(int(generation))
 
-    def let_room(self, for_whom: str) -> None:
-        """Make binding further addresses fail if `for_whom` is "nobody"."""
-        self.property.no_room = for_whom == "nobody"
+    def on_allocation(self, outcome: str) -> None:
+        """Make binding further addresses fail if `outcome` is "fails"."""
+        self.property.no_room = outcome == "fails"
 
-    def let_talk(self, index: str, calls: str) -> None:
+    def on_calls(self, index: str, calls: str) -> None:
         self.calls = {**self.calls, int(index): int(calls)}
 
-    def let_die(self, *title: str) -> None:
+    def on_crash(self, *title: str) -> None:
         slot = next(
             child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
         )
         self.machine.end(slot.pid, None, signal.SIGKILL)
 
-    def let_leave(self, *title: str) -> None:
+    def on_exit(self, *title: str) -> None:
         slot = next(
             child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
         )
         self.machine.end(slot.pid, ExitCode.OK)
 
-    def let_relapse(self, *title: str) -> None:
+    def on_crashloop(self, *title: str) -> None:
         """Crash a process after many earlier crashes, so that its restart delay is long."""
         slot = next(
             child_slot for child_slot in self.slots if child_slot.process_title == " ".join(title)
@@ -284,23 +284,23 @@ class RecordedSupervisor(System):
         slot.failures.extend([self.machine.clock] * 12)
         self.machine.end(slot.pid, ExitCode.CRASHED)
 
-    def let_hang(self, *title: str) -> None:
+    def on_hang(self, *title: str) -> None:
         self.hanging.add(" ".join(title))
 
-    def let_break(self, *title: str) -> None:
+    def on_fail_start(self, *title: str) -> None:
         self.broken.add(" ".join(title))
 
-    def let_wake(self, *title: str) -> None:
+    def on_resume(self, *title: str) -> None:
         self.hanging.discard(" ".join(title))
 
-    def let_deaf(self) -> None:
+    def on_ignore_signals(self) -> None:
         """Make children ignore every signal but SIGKILL, even the request for a traceback."""
         self.machine.ignoring_signals = True
 
-    def let_forks(self, fail: str) -> None:
+    def on_failing_forks(self, fail: str) -> None:
         self.machine.fork_fails = int(fail)
 
-    def let_files(self, count: str, host: str) -> None:
+    def on_configure(self, count: str, host: str) -> None:
         """Change the configuration files to `count` workers listening on `host`."""
         config = SimpleNamespace(**vars(self.property.config))
         config.listen = ListenSettings(udp=(Endpoint(host, 5060),))
@@ -308,13 +308,13 @@ class RecordedSupervisor(System):
         config.workers = SimpleNamespace(**vars(config.workers) | fields)
         self.verdict = ConfigRevision(config, marshal.dumps("policy"))  # type: ignore[arg-type]
 
-    def let_start(self, count: str, host: str) -> None:
+    def on_start_with(self, count: str, host: str) -> None:
         """Start with this configuration, and make the non-worker child a streams process."""
-        self.let_files(count, host)
+        self.on_configure(count, host)
         self.property.config = self.verdict.config
         self.slots[0].spec = replace(self.slots[0].spec, role="streams")
 
-    def let_vanish(self) -> None:
+    def on_remove_program(self) -> None:
         """Remove the new program between its trial run and the exec."""
         self.is_gone = True
 
@@ -327,42 +327,42 @@ class RecordedSupervisor(System):
             raise FileNotFoundError(errno.ENOENT, "")
         over(self, "become", program, *state)
 
-    def let_program(self, version: str) -> None:
+    def on_install(self, version: str) -> None:
         """Install a program of `version` that passes the trial run."""
         self.installed_version = version
 
-    def let_come(self, version: str, lacking: str = "") -> None:
+    def on_upgraded_from(self, version: str, missing_role: str = "") -> None:
         """Start as if just upgraded from `version`, or rolled back if it is "back"."""
         known_roles = [
             SimpleNamespace(role=child_slot.role)
             for child_slot in self.slots
-            if child_slot.role != lacking
+            if child_slot.role != missing_role
         ]
         command = ProgramCommand(
             executable="the one before", arguments=(), path="", version=version
         )
         before = SimpleNamespace(command=command, revision_board_fd=os.dup(0))
-        lineage, config, recorder = (
+        history, config, recorder = (
             self.property.live_upgrade_history,
             self.property.config,
             self.supervisor.lifecycle,
         )
-        lineage.current_program_number, lineage.inherited_upgrade_state = (
+        history.current_program_number, history.inherited_upgrade_state = (
             2,
             SimpleNamespace(children=known_roles, rollback_target=before),
         )
         if version == "back":
             os.close(before.revision_board_fd)
-            lineage.inherited_upgrade_state.rollback_target, lineage.rollback_reason = (
+            history.inherited_upgrade_state.rollback_target, history.rollback_reason = (
                 None,
                 "version 2: worker 3 could not start",
             )
         config.workers.model_fields_set = frozenset()
         recorder.stage = recorder.last_announced_lifecycle_stage = SupervisorStage.RUNNING
-        self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
+        self.slots.sort(key=lambda slot: slot.role == missing_role)  # new roles come last
         for slot in self.slots:
             slot.was_ever_ready, slot.respawn_at = True, 0.0
-            if slot.role != lacking:
+            if slot.role != missing_role:
                 self.property.open_stop_eventfd(slot)
                 slot.pid, slot.program_number, slot.respawn_at = self.fork(lambda: 0), 1, None
                 slot.ready_at = self.machine.clock

@@ -108,7 +108,7 @@ def test_records_are_migrated_when_capacity_changes(config, log, tmp_path):
     for number in range(300):
         tables.location.commit(b"u%d@x" % number, 0, record(b"sip:a@b"), 99 + number, 2)
     tables.close(clean=True)
-    (tmp_path / "location.table.new").write_text("as far as a server came that was killed")
+    (tmp_path / "location.table.new").write_text("left by a killed server")
     larger = config.model_copy(update={"location": LocationSettings(capacity=5_000)})
     again = open_shared_tables(larger, log)
     table = again.location

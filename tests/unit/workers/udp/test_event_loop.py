@@ -434,7 +434,7 @@ class RaisingUser(TransactionUser):
     """Transaction user whose callback raises an exception."""
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
-        raise RuntimeError("of ours")
+        raise RuntimeError("a bug")
 
 
 def test_messages_are_sent_from_their_listeners_socket(loop, world):

@@ -89,11 +89,11 @@ def test_worker_reads_sockets_once_told_to_serve(harness):
     assert harness.command(WorkerCommand.SERVE)
     assert harness.worker_table.phase(0) is WorkerPhase.SERVING
     assert harness.worker_table.acknowledged_version(0) == harness.worker_table.version
-    assert harness.worker_table.socket_drop_baseline(0) == 0, "for who comes here after a kill"
+    assert harness.worker_table.socket_drop_baseline(0) == 0, "stored for a replacement worker"
     assert [response.status for response in harness.send()] == [200]
     assert harness.count(ids.RECEIVED_DATAGRAMS) == 1
     harness.send()
-    assert harness.worker.loop.queue_delay_ns > 0, "in the kernel, until it was read"
+    assert harness.worker.loop.queue_delay_ns > 0, "the time spent in the socket's queue"
     assert harness.worker.loop.last_received_at == harness.worker.worker.now
 
 
@@ -130,11 +130,11 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(harness, is_comma
     assert watched == eventfds | {context.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
     assert received == [(server, True, False), (server, False, True)]
     assert (serves[0], serves[-1]) == (True, not is_commanded)
-    assert beats or not is_commanded, "each look at its orders is a sign of life"
+    assert beats or not is_commanded, "each poll for commands updates the heartbeat"
     results = context.tables.location.count, harness.count(ids.DNS_QUERIES)
     assert results == ((200, 2) if is_commanded else (0, 0))
     assert worker.lifecycle.supervisor_fd_poller.poll(0) == [] or not is_commanded, (
-        "else it would never sleep again"
+        "the wakeup is consumed, or the worker would never sleep"
     )
 
 
@@ -202,7 +202,7 @@ def test_exception_in_dns_callback_does_not_end_worker(harness):
     harness.worker.resolver.process_ready_socket = lambda *_: 1 / 0
     before = time.monotonic()
     harness.worker.on_socket_event(99_999, select.EPOLLIN)
-    assert before <= harness.worker.worker.now, "timers begin now, not when it fell asleep"
+    assert before <= harness.worker.worker.now, "the clock is updated after the sleep"
     assert harness.count(ids.INTERNAL_ERRORS) == 1
 
 
@@ -270,7 +270,7 @@ def test_replacement_worker_drops_datagrams_queued_during_stall(
     with ExitStack() as open:
         harness = Harness(context, open)
         harness.worker_table.set_command(0, WorkerCommand.SERVE)
-        assert harness.send() == [], "its first turn comes before its first look at the orders"
+        assert harness.send() == [], "the first iteration precedes the first poll for commands"
         harness.worker.loop.run_iteration()
         results = context.tables.location.count, harness.count(ids.STALE_DATAGRAMS)
         assert results == (1 - dropped, dropped)
@@ -344,7 +344,7 @@ def test_sleeping_processes_are_woken_for_their_work(harness):
     worker, request = harness.worker.worker, BYE.replace(b"of-before", b"%d" % other_call)
     assert not worker.features[PolicyServices].owns_call_id(b"%d" % other_call)
     assert worker.hand_over_to_call_id_owner(0, SOMEWHERE.sockaddr, request), (
-        "what needs state after all"
+        "a request that turns out to need state is handed over"
     )
     assert len(tables.inbox(1).pop_batch(9)) == 1
     for eventfd in eventfds:
@@ -366,7 +366,7 @@ def test_reload_applies_new_settings_and_policy(harness, tmp_path):
     file.write_bytes(REJECTING_POLICY)
     context.policy_bytecode = compile_script(file)
     commit = context.prepare_reload(context)
-    assert granted() <= 90, "not before all processes are ready"
+    assert granted() <= 90, "nothing changes before the commit"
     commit()
     assert [response.status for response in harness.send()] == [499]
 
@@ -417,7 +417,7 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
     assert response.status == 503
     assert 5 <= int(response.named(b"Retry-After")[0]) <= 15
     (response,) = harness.send(BYE)
-    assert response.status == 404, "what the policy says, for there may be such a call"
+    assert response.status == 404, "the policy still handles in-dialog requests"
     assert harness.count(ids.REFUSED_STOPPING) == 1
     assert harness.worker_table.phase(0) is WorkerPhase.EMPTY
     worker, phases = harness.worker.worker, []
@@ -428,7 +428,9 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(harness):
         worker.set_time(worker.now + seconds, worker.wall_ms)
         harness.worker.lifecycle.poll_command()
         phases.append(harness.worker_table.phase(0))
-    assert phases == [WorkerPhase.DRAINING, WorkerPhase.DRAINING, WorkerPhase.EMPTY], "it rings on"
+    assert phases == [WorkerPhase.DRAINING, WorkerPhase.DRAINING, WorkerPhase.EMPTY], (
+        "the worker drains while the call rings"
+    )
     assert not harness.command(WorkerCommand.EXIT)
 
 
@@ -455,11 +457,11 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
         harness.worker.worker.now,
         harness.context.tables.draining_calls[0],
     )
-    assert harness.worker.poller.poll(0) == [], "nor is it woken for that"
+    assert harness.worker.poller.poll(0) == [], "the other listener does not wake it"
     layer.send_request(b"z9hG4bKbye", "BYE", request, phone, 0, TransactionUser(), now)
     loop.run_iteration()
     assert draining_calls.contains_call(datagram_call_id_hash(request)), (
-        "its answer comes back here"
+        "the response must reach this worker"
     )
     harness.worker.lifecycle.poll_command()
     assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
@@ -471,10 +473,10 @@ def test_draining_worker_reads_only_listeners_left_to_it(harness, retained_liste
     assert (harness.worker_table.phase(0), harness.worker_table.active_calls(0)) == (
         WorkerPhase.DRAINING,
         0,
-    ), "repeated"
+    ), "a completed transaction is not an active call"
     loop.run_timers(now + 40.0)
     assert not draining_calls.contains_call(datagram_call_id_hash(request)), (
-        "nobody waits for it any more"
+        "the call is released after the timeout"
     )
     layer.create_server_transaction(invite(), phone, 0, TransactionUser()).send_response(
         486, response(486).data, now
@@ -652,7 +654,9 @@ def test_dialog_update_blocked_by_lock_is_retried_later(harness, lines):
     table.arena.unlock(table.stripe_lock_offset(hashed))
     assert call.state == DialogState.UNCONFIRMED
     harness.worker.worker.set_time(harness.worker.worker.now + 2.0, harness.worker.worker.wall_ms)
-    assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S, "it does not sleep long over that"
+    assert harness.worker.max_sleep_s() == HEARTBEAT_INTERVAL_S, (
+        "the pending retry shortens the sleep"
+    )
     harness.worker.loop.run_timers(harness.worker.worker.now + 1.0)
     assert call.state == DialogState.CONFIRMED_NA
     assert sum("dialog state changed" in line for line in lines) == 1
@@ -675,4 +679,4 @@ def test_flooding_source_is_dropped_except_emergency_calls(harness):
     harness.context.tables.shards.distribute_shards([0])
     time.sleep(0.002)  # only a few datagrams of a flood are inspected per millisecond
     assert not harness.send(phone.request("INVITE", "sip:113@example.com"))
-    assert harness.send(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"
+    assert harness.send(phone.request("INVITE", "sip:112@example.com")), "an emergency call passes"
