@@ -117,7 +117,7 @@ def test_a_longer_header_of_a_later_version_is_skipped():
 
 @pytest.mark.parametrize(("sender", "epoch"), [(0, 9), (1, 0)])
 def test_frame_without_sender_or_epoch_is_rejected(sender, epoch):
-    with pytest.raises(BadClusterFrame, match="without a sender"):
+    with pytest.raises(BadClusterFrame, match="has no sender"):
         decode(encode(Frame(3, 1, sender, 2, epoch, 17)))
 
 
@@ -153,7 +153,7 @@ def test_records_over_the_limits_are_rejected(count, key, body):
     data = bytearray(4 + RECORD_HEAD)
     pack_into("<IIBBHI", data, 0, count, RECORD_HEAD + key + body, 1, 0, key, body)
     with pytest.raises(
-        BadClusterFrame, match=rf"of {count} records|a key of {key} and a body of {body}"
+        BadClusterFrame, match=rf"record count: {count}|key size {key}, body size {body}"
     ):
         decode_records(bytes(data) + bytes(key + body), 0)
 
