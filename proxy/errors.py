@@ -40,7 +40,9 @@ class BadMessage(SipherdError):
 
 
 class BadUri(BadMessage):
-    """A SIP message with a malformed URI, which has its own counter."""
+    """A SIP message with a malformed URI. It is a separate exception so that the statistics can
+    count such messages separately.
+    """
 
 
 class ConfigError(SipherdError):
@@ -72,11 +74,15 @@ class CorruptRecord(ShmError):
 
 
 class VersionClockExhausted(SipherdError):
-    """The hybrid logical clock has run out of versions, due to a broken clock or peer."""
+    """The clock that assigns versions to replicated records has reached its maximum value. The
+    cause is a badly wrong system clock here or on a peer.
+    """
 
 
 class BadClusterFrame(SipherdError):
-    """A frame on the cluster bus violates the protocol; no state was changed."""
+    """A frame received from another cluster node violates the protocol. It has not changed any
+    state.
+    """
 
 
 class ReplicationDeltaBaseMissing(SipherdError):
@@ -92,7 +98,9 @@ class SocketError(SipherdError):
 
 
 class NextHopUnreachable(SipherdError):
-    """A next hop is unreachable from this server, regardless of DNS results."""
+    """This server cannot send a request to its next hop, whatever DNS would return. For example,
+    the URI needs a transport for which there is no listener.
+    """
 
 
 class PolicyAborted(BaseException):
@@ -104,7 +112,9 @@ class PolicyAborted(BaseException):
 
 
 class RequestRejected(BadMessage):
-    """A request rejected by a rule; `headers` holds extra header lines for the response."""
+    """A well-formed SIP request that the server's rules reject. `headers` holds extra header lines
+    for the response.
+    """
 
     def __init__(self, reason: str, status: int, headers: bytes = b"") -> None:
         super().__init__(reason, status)

@@ -52,7 +52,9 @@ MINIMAL_SETTINGS: Final = {
 
 
 class SharedServices:
-    """The media relay, database or web service, and the gateway, that compared servers share."""
+    """The helper services that both compared servers use in a benchmark: the gateway and, where
+    needed, a media relay, database or web service.
+    """
 
     def __init__(self, case: BenchmarkCase, directory: Path, cleanup: ExitStack) -> None:
         self.load_generator_port = free_port(2)

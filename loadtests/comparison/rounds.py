@@ -126,7 +126,9 @@ class CpuCostMeter:
 
 
 def count_failures(run: dict[str, Any]) -> int:
-    """Return the number of operations in a run that were rejected, timed out or never started."""
+    """Return how many operations were rejected, timed out or never started, according to the load
+    generator's result `run`.
+    """
     return sum(run.get(name, 0) for name in ("refused", "gave_up", "skipped"))
 
 

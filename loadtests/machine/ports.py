@@ -45,7 +45,9 @@ def free_port(count: int = 1) -> int:
 
 
 def unique_loopback_address(index: int) -> str:
-    """Return a loopback address unique to this run, provided its port range is unique."""
+    """Return a 127.x.x.x address that no concurrent test run uses. It is derived from this run's
+    port range and from `index`, which selects one of several addresses.
+    """
     return f"127.{index}.{FIRST_PORT >> 8}.{FIRST_PORT & 0xFF}"
 
 

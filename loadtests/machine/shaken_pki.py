@@ -120,7 +120,10 @@ def build_revocation_list(
     days: float = 1,
     encoding: Encoding = Encoding.PEM,
 ) -> bytes:
-    """Return a CRL; an entry names its certificate's issuer only if that changes (RFC 5280)."""
+    """Return a certificate revocation list (CRL), signed by `issuer` and valid for `days` days,
+    that lists the `revoked` certificates. An entry names its certificate's issuer only if that
+    differs from the previous entry's (RFC 5280).
+    """
     now, current_issuer = datetime.now(UTC), issuer.certificate.subject
     builder = x509.CertificateRevocationListBuilder(
         current_issuer, now - timedelta(days=9), now + timedelta(days=days)

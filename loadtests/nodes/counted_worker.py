@@ -61,7 +61,9 @@ NON_CALL_OPERATIONS: Final = (
 
 
 class ValgrindCounter:
-    """Valgrind client requests, which are no-ops outside Valgrind."""
+    """Controls Valgrind's instruction counting from inside the measured process, through Valgrind
+    client requests. These do nothing if Valgrind is not running.
+    """
 
     (
         TOGGLE_COLLECT_REQUEST,
@@ -103,7 +105,7 @@ class ValgrindCounter:
 
 
 class StubDnsResolver:
-    """A DNS resolver stub that is never queried."""
+    """A stand-in for the worker's DNS resolver. The benchmarks never make a DNS query."""
 
     active_lookups: Final[dict[int, Any]] = {}
     waiting_lookups_by_dns_query: Final[dict[int, Any]] = {}

@@ -116,7 +116,9 @@ def freeze_worker(_links: LossyNodeLinks, nodes: list[FaultInjectionNode], secon
 
 
 def make_repeated_kill_fault(process_role: str) -> FaultInjectionFunction:
-    """Return a fault that repeatedly kills processes of one role on each node, on lossy links."""
+    """Return a fault injection function that repeatedly kills each node's processes of the role
+    `process_role`, while the links between the nodes lose packets.
+    """
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
         rng = random.Random(process_role)
@@ -182,7 +184,9 @@ def make_clock_jump_fault(shift_ms: int) -> FaultInjectionFunction:
 
 
 def make_clock_skew_fault(shift_ms: int) -> FaultInjectionFunction:
-    """Return a fault that permanently shifts the last node's clock and partitions node 1."""
+    """Return a fault injection function that shifts the last node's clock by `shift_ms` and then
+    cuts node 1 off from the others. The clock is not set back afterwards.
+    """
 
     def fault(links: LossyNodeLinks, nodes: list[FaultInjectionNode], seconds: float) -> None:
         nodes[-1].shift_clock(shift_ms)

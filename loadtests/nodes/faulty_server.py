@@ -154,7 +154,9 @@ _INTERPRETER_TRACEBACK_MARKERS: Final = (
 
 @dataclass
 class FaultOutcome:
-    """The result of one injected fault."""
+    """The result of one run with a failing system call: whether the fault was triggered, and the
+    crashes and other problems that followed.
+    """
 
     was_fault_injected: bool = False  # the system call was reached and made to fail
     was_operation_rejected: bool = False  # the requested operation was not performed
@@ -249,7 +251,7 @@ class FaultBench:
 
     @property
     def current_server(self) -> PreloadedSipherd:
-        """The current server."""
+        """The sipherd server that is currently under test."""
         assert self.server is not None
         return self.server
 

@@ -22,7 +22,10 @@ class InstalledVersions:
         self.current_symlink = directory / "current"
 
     def install(self, version: str, edits: SourceEdits | None = None) -> Path:
-        """Install and select a copy of the source; `edits` replaces text in modules of workers/."""
+        """Install a copy of the current source code as the version `version`, and make it the
+        current one. `edits` maps modules in workers/ to an (old, new) text replacement for the
+        copy.
+        """
         root = self.directory / version
         root.mkdir()
         for name in ("proxy", "conf"):

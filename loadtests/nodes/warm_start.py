@@ -230,7 +230,9 @@ class PreloadedServer:
 
     @property
     def runtime_dir(self) -> Path:
-        """The server's `runtime_dir`."""
+        """The directory in which the server keeps its shared memory tables and its control
+        socket.
+        """
         return self.directory / "var"
 
     @property
@@ -300,7 +302,9 @@ class PreloadedServer:
 
 
 class PreloadedSipherd(Sipherd):
-    """A `Sipherd` started by the fork server."""
+    """A sipherd server that starts quickly, because it is forked from a process that has already
+    imported its modules.
+    """
 
     def __init__(
         self, fork_server: ForkServerClient, directory: Path, settings: str, port: int

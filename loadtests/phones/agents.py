@@ -429,7 +429,7 @@ class OutgoingCall:
         return response.status if response else 0
 
     async def wait_call_duration(self) -> None:
-        """Wait for the duration of the conversation."""
+        """Sleep for as long as the simulated parties talk, before the call is hung up."""
         await asyncio.sleep(self.rng.uniform(0.0, 0.4))
 
     def acknowledge(self, answer: Packet) -> None:

@@ -122,7 +122,9 @@ def instantiate_template(template: bytes, number: int) -> bytes:
 
 
 def build_template_corpus(local: str, server: str) -> list[bytes]:
-    """Return a valid template for every kind of message."""
+    """Return the valid SIP messages that the fuzzer mutates, one or more of each kind. `local` and
+    `server` are the `host:port` of the sender and of the server.
+    """
     mark = MESSAGE_NUMBER_PLACEHOLDER.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
     many_contacts = (

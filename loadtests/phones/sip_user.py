@@ -58,7 +58,9 @@ def on_phone_loop(method: Callable[..., Coroutine[Any, Any, None]]) -> Callable[
 
 
 class Stopwatch:
-    """Measures the server's response time, excluding the time that a call rings."""
+    """Measures how long a SIP operation takes. It can be stopped early, so that the time for which
+    a call rings is not counted.
+    """
 
     def __init__(self) -> None:
         self.started_at = time.perf_counter()

@@ -155,7 +155,9 @@ class BackgroundTraffic:
             callee.calls.pop(call.call_id, None)
 
     async def run_generator_until_stopped(self, loads: Sequence[tuple[object, ...]]) -> None:
-        """Run generator.c with each load in turn until the traffic stops."""
+        """Run the C load generator repeatedly until the traffic is stopped. Each item of `loads` is
+        a generator mode with its options, and the runs cycle through them.
+        """
         for number, (mode, *options) in enumerate(itertools.cycle(loads)):
             if self.is_stopping:
                 return
@@ -187,7 +189,9 @@ class BackgroundTraffic:
 
 
 def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
-    """Return the counters and failures of the traffic as a report."""
+    """Return the background traffic's counts of registrations, calls and retransmissions, and its
+    failures, as a dict for the test report.
+    """
     counters = traffic.counters
     return {
         "registrations": counters.registered,

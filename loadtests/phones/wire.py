@@ -53,7 +53,7 @@ class Packet:
         return next(iter(self.all(name)), "")
 
     def tag(self, name: str) -> str:
-        """Return the tag of the From or To header."""
+        """Return the tag parameter of the header `name`, which is "from" or "to"."""
         return header_parameter(self.get(name), "tag")
 
     @property

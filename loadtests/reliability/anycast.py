@@ -109,7 +109,9 @@ class AnycastNetwork(NamespaceNetwork):
 
 
 class AnycastNode(failover.FailoverNode):
-    """An anycast node. The nodes differ only in their number."""
+    """One sipherd node of the anycast test. All nodes listen on the same address, and differ only
+    in their node number.
+    """
 
     def __init__(self, network: NamespaceNetwork, directory: Path, number: int, calls: int) -> None:
         super().__init__(network, directory, number, calls, 0)
@@ -194,7 +196,7 @@ class AnycastRun:
         self.calls: list[FailoverCall] = []
 
     async def run_calls_with_slow_node(self) -> None:
-        """Run the calls while the last node is slow."""
+        """Make the test calls while the last node is kept frozen most of the time."""
         async with keep_node_slow(self.nodes[-1]):
             await self.run_calls()
 
@@ -249,8 +251,9 @@ class AnycastRun:
             phone_socket.close()
 
     def retransmitted_calls(self) -> dict[str, list[str]]:
-        """Return the calls that needed retransmissions, split by whether they used the last
-        node.
+        """Return the Call-IDs of the calls that needed retransmissions, in two groups. "for it"
+        holds the calls that had a message routed to the last node, which the test slows down. "for
+        others" holds the rest.
         """
         slow_node = self.nodes[-1].node_number
         groups: dict[str, list[str]] = {"for it": [], "for others": []}

@@ -140,7 +140,9 @@ class AnycastPhone(Phone):
         return self.request("REGISTER", headers=headers, call_id=f"reg-{self.address}")
 
     def register_with_digest(self, times: int = 1) -> str:
-        """Send an authenticated REGISTER `times` times and return its Authorization header."""
+        """Register with digest authentication, sending the identical REGISTER `times` times and
+        expecting a 200 each time. Return the Authorization header that was used.
+        """
         if not self.credentials.challenge:
             self.send(self.build_register(""))
             assert self.credentials.store_challenge(self.expect(401, "REGISTER"))
@@ -169,7 +171,7 @@ class AnycastPhone(Phone):
 
 
 class ScenarioRound:
-    """One pass through all call scenarios, with its own phones."""
+    """One execution of each call scenario of the anycast test, with its own set of phones."""
 
     def __init__(
         self, router: SimulatedAnycastRouter, servers: AnycastServers, number: int
@@ -412,7 +414,9 @@ def find_late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
 def find_wrong_cdrs(
     nodes: list[anycast.AnycastNode], expected_cdrs: dict[str, tuple[str, int]]
 ) -> list[object]:
-    """Return [] if each call has exactly its expected CDR, else the actual and expected CDRs."""
+    """Compare the CDRs of all nodes with `expected_cdrs`. Return an empty list if they match, and
+    otherwise the actual and the expected CDRs.
+    """
 
     def records() -> list[tuple[str, tuple[str, int]]]:
         cdrs = [cdr for node in nodes for cdr in node.read_cdrs()]
@@ -478,7 +482,9 @@ def run_load_test(args: argparse.Namespace, directory: Path) -> tuple[dict[str, 
 
 
 def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[str], list[object]]:
-    """Run all rounds and return the failures and the wrong CDRs."""
+    """Run all call scenarios repeatedly. Return the failures, and the CDRs that differ from the
+    expected ones.
+    """
     calls: dict[str, tuple[str, int]] = {}
     rounds = []
     for number in range(args.rounds):

@@ -93,8 +93,8 @@ def storage_process_pid_range(bench: FaultBench) -> PidRange:
 
 @dataclass(frozen=True)
 class SyscallFaultScenario:
-    """An action on a running server during which a system call fails in the `get_target_pid_range`
-    processes.
+    """A test scenario that performs an action on a running server while one system call is made to
+    fail. `get_target_pid_range` selects the affected processes.
     """
 
     name: str
@@ -165,7 +165,9 @@ def kill_and_replace_worker(bench: FaultBench) -> bool:
 
 
 def add_and_remove_worker(bench: FaultBench) -> bool:
-    """Add a worker with SIGTTIN, then remove it again with faults disabled."""
+    """Make the supervisor add a worker (SIGTTIN), stop the fault injection, and make it remove a
+    worker (SIGTTOU). Return True if both steps succeed.
+    """
     if not signal_and_await_new_workers(bench, signal.SIGTTIN):
         return False
     bench.fault_injector.stop()
@@ -218,7 +220,9 @@ def run_control_commands(bench: FaultBench) -> bool:
 
 @dataclass(frozen=True)
 class ServerStartFaultScenario(SyscallFaultScenario):
-    """A start, fresh or after a kill, with faults in the supervisor or in its children."""
+    """A test scenario in which a system call fails while the server starts. The start is either a
+    fresh one or follows a kill. The fault hits either the supervisor or its children.
+    """
 
     fault_target_processes: str = "itself"
     is_restart_after_kill: bool = False
@@ -364,7 +368,9 @@ MAX_CONSECUTIVE_UNTRIGGERED_FAULTS = 2  # unreached call numbers in a row that e
 
 
 class FaultInjectionRun:
-    """The counters and failures of a fault injection run."""
+    """One run of the test that makes the server's system calls fail. It runs the scenarios, and
+    collects the counts of injected faults and the problems found.
+    """
 
     def __init__(self, bench: FaultBench, rng: random.Random) -> None:
         self.bench, self.rng = bench, rng
@@ -457,7 +463,7 @@ class FaultInjectionRun:
 
 
 def run(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
-    """Run the test and return the report."""
+    """Make system calls fail in each selected scenario, and return the report."""
     started_at = time.monotonic()
     faults = SyscallFaultInjector(directory / "orders")
     environment = faults.injection_environment(build_fault_injection_library(directory))

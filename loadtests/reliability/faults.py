@@ -134,7 +134,9 @@ class RegistrationLoad:
         self.stop_event = asyncio.Event()
 
     async def create_and_register_phones(self, quiet_count: int, busy_count: int) -> None:
-        """Create and register all phones. The `quiet_count` ones send nothing afterwards."""
+        """Create and register all phones. `quiet_count` of them send nothing afterwards, and
+        `busy_count` of them keep registering and unregistering.
+        """
         sockets = [
             await SharedPhoneSocket.open(next(iter(self.node_addresses.values())), PHONES_IP)
             for _ in range(8)
@@ -214,7 +216,9 @@ ScenarioResult = dict[str, Any]
 
 
 class ScenarioRun:
-    """One run of a fault scenario."""
+    """One run of a cluster fault scenario, such as a partition, with its nodes and the phones that
+    register meanwhile.
+    """
 
     def __init__(
         self,

@@ -276,7 +276,9 @@ class ConflictingRegistrants:
         return self.cseq - first_cseq
 
     def lost_registrations(self, cluster: GaleraCluster, live_node: int) -> list[str]:
-        """Return the confirmed registrations whose row on database node `live_node` is too old."""
+        """Return the registrations that got a 200 but are not up to date in the `location` table of
+        the database node `live_node`.
+        """
         cluster.wait_synced()
         query = "SELECT username, callid, cseq FROM location"
         lines = cluster.nodes[live_node].sql(query, "sipherd").splitlines()

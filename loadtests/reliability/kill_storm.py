@@ -221,7 +221,9 @@ class KillStormRun:
         self.lost_options_probe_count = self.calls_in_setup_when_killed = 0
 
     def on_kill(self, role: str) -> None:
-        """Count the calls in setup at a kill, and probe the server if a worker was killed."""
+        """Handle the kill of a process: count the calls that are being set up at that moment. If
+        the process was a worker, also measure how soon the server responds again.
+        """
         self.calls_in_setup_when_killed += self.traffic.calls_in_setup_count
         if role == WORKER_ROLE:
             self.traffic.spawn(self.measure_recovery_time(time.monotonic()))
@@ -232,7 +234,9 @@ class KillStormRun:
             print(summary, file=sys.stderr, flush=True)
 
     async def measure_recovery_time(self, killed_at: float) -> None:
-        """Send OPTIONS right after a kill and record the time until the last response."""
+        """Send a series of OPTIONS pings right after a worker was killed at `killed_at`, and record
+        how long it takes until the last response arrives.
+        """
         last_response_at = 0.0
         response_times: asyncio.Queue[float] = asyncio.Queue()
         for number in range(OPTIONS_PROBE_COUNT):
@@ -259,7 +263,9 @@ class KillStormRun:
                 phone_socket.handlers_by_call_id.pop(f"probe-{killed_at:.6f}-{number}", None)
 
     async def run(self) -> None:
-        """Run the kills under load and let the traffic finish."""
+        """Kill server processes repeatedly while the phones register and call, and then wait for
+        the remaining calls to end.
+        """
         await self.traffic.prepare()
         self.traffic.start()
         await asyncio.sleep(1.0)
@@ -278,7 +284,9 @@ def latency_summary_ms(values: list[float]) -> dict[str, float]:
 
 
 def make_servers(args: argparse.Namespace, directory: Path) -> tuple[Sipherd, ClusterNode | None]:
-    """Create the server under test and its cluster peer, if the roles need one."""
+    """Create the server under test. Also create a cluster peer for it if that is needed to run all
+    the kinds of process that the test kills.
+    """
     if args.roles == [WORKER_ROLE]:
         return Sipherd(directory, capacity=LOCATION_CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)

@@ -154,7 +154,7 @@ class OutageRun:
                 )
 
     def first_database_status(self) -> dict[str, Any]:
-        """Return the first database's row from db_status."""
+        """Return what the `db_status` command reports about the first configured database."""
         row: dict[str, Any] = self.server.ctl("db_status")["databases"][0]
         return row
 
@@ -203,7 +203,9 @@ class OutageRun:
 
 @contextmanager
 def run_server_and_check(run: OutageRun) -> Iterator[None]:
-    """Run the server, then check the database and that no worker has been restarted."""
+    """Run the server for the duration of the context. Afterwards, check that the database matches
+    the server's tables and that no worker was restarted.
+    """
     with run.server:
         wait_until(run.is_primary_database_current)
         pids = run.server.worker_pids()
@@ -223,7 +225,9 @@ def fill_database_disk(database: MariaDb) -> None:
 
 
 def free_database_disk(database: MariaDb) -> None:
-    """Free the disk space and delete the filler rows."""
+    """Undo `fill_database_disk`: free the disk space, and delete the dummy rows that filled the
+    tables.
+    """
     free_disk_space(database.directory)
     database.sql("DELETE FROM dialog WHERE state = 9", "sipherd")
     database.sql("DELETE FROM location WHERE contact = 'x'", "sipherd")

@@ -131,7 +131,9 @@ class SharedDatabaseSite:
         return process.pid if process is not None and process.poll() is None else 0
 
     def apply_random_event(self, rng: random.Random) -> None:
-        """Apply one random failure or recovery."""
+        """Cause or undo one randomly chosen failure of a database link, the database or a
+        server.
+        """
         index = rng.randrange(2)
         node = self.nodes[index]
         event = rng.choice(("cut", "mend", "storage", "server", "database"))
@@ -206,7 +208,9 @@ def registered_users(node: StorageNode) -> set[str]:
 
 
 class RegisteringPhones:
-    """Phones that use both servers and record the responses that they got."""
+    """Simulated phones that register and unregister at either of two servers. They record which
+    REGISTERs were confirmed, for comparison with the database.
+    """
 
     def __init__(self, site: SharedDatabaseSite, users: int, rng: random.Random) -> None:
         self.site, self.rng = site, rng
@@ -318,7 +322,9 @@ def run_one_round(phones: RegisteringPhones) -> list[str]:
 def run(
     directory: Path, database: Database, mode: str, rounds: int, users: int, seed: int
 ) -> list[str]:
-    """Run rounds until one fails, and return its inconsistencies."""
+    """Run rounds of REGISTERs and random faults until the database disagrees with what was
+    confirmed to the phones. Return those inconsistencies, if any.
+    """
     rng = random.Random(seed)
     site = SharedDatabaseSite(directory, database, mode)
     phones = RegisteringPhones(site, users, rng)

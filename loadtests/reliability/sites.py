@@ -303,13 +303,17 @@ class SiteMonitor:
         self.reset_measurements()
 
     def reset_measurements(self) -> None:
-        """Reset the measurements."""
+        """Discard the ping and call statistics collected so far, to start a new phase of the
+        test.
+        """
         self.longest_gap_s = self.slowest_answer_s = 0.0
         self.calls = self.lost_calls = 0
         self.last_response_at = time.monotonic()
 
     def results(self) -> dict[str, Any]:
-        """Return the measurements since the last reset."""
+        """Return what was measured at the second site since the last reset: the longest gap between
+        ping responses, the numbers of calls and of failed calls, and the slowest answer.
+        """
         return {
             "silence_s": round(self.longest_gap_s, 2),
             "calls": self.calls,

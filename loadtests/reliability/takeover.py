@@ -119,7 +119,9 @@ class PhoneGroup:
         self.reset_measurements()
 
     def reset_measurements(self) -> None:
-        """Reset the outage measurements."""
+        """Discard the longest outage and the counts of rejected requests recorded so far, to start
+        a new measurement.
+        """
         self.longest_outage_s, self.last_response_at, self.rejected_count = (
             0.0,
             time.monotonic(),
@@ -588,7 +590,9 @@ def run_in_namespace(network: NamespaceNetwork, namespace: str, *argv: str) -> N
 def run_database_if_needed(
     network: NamespaceNetwork, directory: Path, layout: str
 ) -> Iterator[str]:
-    """Run MariaDB in the phones' namespace if the layout needs it; yield its URL or ""."""
+    """Run MariaDB in the phones' network namespace if the high availability set-up `layout` uses a
+    database. Yield its URL, or "" if none is needed.
+    """
     if layout in LAYOUTS_WITHOUT_DATABASE:
         yield ""
         return
@@ -608,7 +612,9 @@ def run_database_if_needed(
 
 
 def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]:
-    """Build a new cluster, trigger one event, and return what the phones observed."""
+    """Start a new pair of servers in the high availability set-up `layout`, and trigger one
+    failover event such as a crash. Return what the phones observed.
+    """
     with tempfile.TemporaryDirectory(prefix="takeover-") as name, NamespaceNetwork() as network:
         directory = Path(name)
         directory.chmod(0o755)

@@ -131,7 +131,9 @@ class TransferTestRun:
     # -- scenarios ---------------------------------------------------------------------------------
 
     def establish_initial_call(self, scenario_number: int) -> tuple[PartyAndDialog, PartyAndDialog]:
-        """Set up a call from an external caller to Bob and return both parties."""
+        """Set up the call that is later transferred or parked, from an external caller to the local
+        user Bob. Return both parties.
+        """
         self.create_party("media", f"music{scenario_number}")
         caller, bob = (
             self.create_party("outside", f"caller{scenario_number}"),
@@ -232,7 +234,9 @@ class TransferTestRun:
 
 
 def read_cdrs_except_moh(server: Sipherd) -> list[dict[str, Any]]:
-    """Return the CDRs, excluding music on hold calls, which not every caller reaches."""
+    """Return the CDRs without those of the calls to the music on hold server. Their number varies,
+    because not every caller gets music.
+    """
     cdrs = read_cdrs(server.directory)
     return [cdr for cdr in cdrs if not cdr["callee"].startswith("sip:music")]
 

@@ -96,7 +96,9 @@ class CallAttempt(OutgoingCall):
 
 
 class CallBurst:
-    """A burst of simultaneous attempts. Answered calls stay up until all have a response."""
+    """A number of calls that are all started at the same moment. The answered ones stay up until
+    every call has a final response.
+    """
 
     def __init__(
         self,
@@ -125,7 +127,9 @@ class CallBurst:
 
 
 class BurstAttempt(CallAttempt):
-    """A call attempt that is part of a `CallBurst`."""
+    """One of the simultaneous calls of a `CallBurst`. If it is answered, it stays up until all the
+    other calls have a final response.
+    """
 
     def __init__(
         self,
@@ -335,7 +339,9 @@ class TrunkLimitRun:
         }
 
     def total_call_count(self, nodes: tuple[ClusterNode, ...]) -> int:
-        """Return the sum of the nodes' cluster-wide call counts."""
+        """Return the gateway's cluster-wide number of calls as each of the `nodes` reports it,
+        summed over those nodes.
+        """
         return sum(map(gateway_call_count, nodes))
 
     def wait_for_condition(self, failure_message: str, condition: Callable[[], bool]) -> None:

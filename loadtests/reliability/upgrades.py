@@ -73,7 +73,9 @@ class UpgradableServer(Sipherd):
         self.installed_versions = InstalledVersions(path)
 
     def spawn(self) -> None:
-        """Start the server through the symlink, outside any version's directory."""
+        """Start the server through the `current` symlink, from a working directory that belongs to
+        none of the installed versions.
+        """
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 self.command(),

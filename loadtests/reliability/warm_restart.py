@@ -41,7 +41,10 @@ def read_contact_by_user(server: Sipherd) -> dict[str, str]:
 
 
 def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
-    """Kill and restart the server, and return the measured seconds."""
+    """Kill and restart the server, and return the seconds until it responds again. If `kill_mode`
+    is "everything", all processes are killed and the time counts from the new start. Otherwise only
+    the supervisor is killed, and the time counts from the kill.
+    """
     if kill_mode == "everything":
         server.kill_all_processes()
         return server.start()

@@ -18,7 +18,9 @@ def percentile(sorted_values: list[float], quantile: float) -> float:
 
 @dataclass(frozen=True)
 class PerSecondStats:
-    """One second's operations, failures, latency percentiles in ms, and other events."""
+    """The statistics of one second of a load test: the numbers of operations, failures and other
+    events, and the latency percentiles in ms.
+    """
 
     elapsed_s: int
     operation_count: int

@@ -16,7 +16,9 @@ MEGABYTE = 1 << 20
 
 @dataclass(frozen=True)
 class ResourceSample:
-    """One sample: anonymous memory and open files by process title, and statistics."""
+    """A measurement of a server's resource usage at one moment: the anonymous memory and open files
+    of each process, and selected statistics.
+    """
 
     elapsed_s: float
     memory_by_process: dict[str, int]
@@ -67,7 +69,10 @@ def least_squares_growth(points: Sequence[tuple[float, float]]) -> float:
 def second_half_growth_by_key(
     samples: Sequence[ResourceSample], values_of: Callable[[ResourceSample], dict[str, int]]
 ) -> dict[str, int]:
-    """Return the growth in a run's second half for each key present in all its samples."""
+    """Return how much each measured value, such as a process's memory, grew during the second half
+    of a run. `values_of` extracts the values from a sample as a dict. A key that is missing from
+    any of those samples is omitted.
+    """
     second_half = samples[len(samples) // 2 :]
     names = (
         set.intersection(*(set(values_of(item)) for item in second_half)) if second_half else set()

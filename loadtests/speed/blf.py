@@ -210,7 +210,9 @@ def build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -
 
 
 class RingingCallee(Callee):
-    """The callees (second half of the phones), which ring and then answer."""
+    """The simulated callee of the BLF benchmark, which lets each call ring and then answers it. It
+    acts for the second half of the phones.
+    """
 
     def __init__(self, run: BlfRun, phone_socket: SharedPhoneSocket) -> None:
         super().__init__(phone_socket, run.counters, run.rng)

@@ -45,7 +45,9 @@ def timed_request(port: int, method: str, path: str, body: str | None = None) ->
 
 
 def create_full_history_file(path: Path, phones: int) -> None:
-    """Create a full history file with calls from every phone."""
+    """Create an event history file at `path` and fill it with made-up calls between `phones` users,
+    so that history queries have a realistic amount of data to search.
+    """
     history = History.create(str(path), EVENT_HISTORY_FILE_BYTES)
     now = time.time_ns() // 1_000_000 - HISTORY_EVENT_COUNT
     for number in range(HISTORY_EVENT_COUNT):

@@ -65,7 +65,9 @@ CostByFunction = collections.Counter[ProfiledFunction]
 def run_profiler(
     operations: Sequence[str], batch_count: int, directory: Path, env_padding_bytes: int = 0
 ) -> dict[str, Path]:
-    """Run Valgrind once and return the profile file of each operation."""
+    """Run the benchmark operations under Valgrind, and return the profile file of each.
+    `env_padding_bytes` enlarges the environment, to vary the memory layout between runs.
+    """
     command = [*VALGRIND_COMMAND, f"--callgrind-out-file={directory}/%p", sys.executable]
     argv = [
         "-m",
@@ -116,7 +118,9 @@ def mangle_module_name(module: str) -> str:
 
 @functools.cache
 def compiled_modules() -> dict[str, str]:
-    """Return the names of the compiled modules by their mangled names."""
+    """Return the names of the modules compiled with Cython, keyed by the form in which they appear
+    in C symbols.
+    """
     files = [
         path for package in SIPHERD_PACKAGES for path in (PROJECT_ROOT / package).rglob("*.so")
     ]
@@ -195,7 +199,9 @@ class PythonCallCounter(ValgrindCounter):
 def count_uncompiled_function_calls(
     operation: str, directory: Path, batch_size: int
 ) -> dict[str, float]:
-    """Return how often each of our functions is interpreted per operation, most frequent first."""
+    """Return how often each sipherd function that is not compiled with Cython is called per
+    benchmark operation, most frequent first.
+    """
     kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
     benchmark = kind(directory, operation, batch_size)
     counter = benchmark.valgrind_counter = PythonCallCounter()
@@ -220,7 +226,9 @@ def sum_costs_by_label(
 
 
 def print_uncompiled_function_calls(operations: Sequence[str], rows: int) -> None:
-    """Print the most frequently interpreted functions of each operation."""
+    """Print, for each benchmark operation, the most frequently called functions that are not
+    compiled with Cython.
+    """
     for operation in operations:
         with tempfile.TemporaryDirectory() as directory:
             calls = count_uncompiled_function_calls(

@@ -98,7 +98,9 @@ class PhonesBehindNat:
 
 
 def measure_cpu_percent(server: Sipherd, phones: PhonesBehindNat, seconds: float) -> float:
-    """Return the server's usage in percent of a core, the lowest of three intervals."""
+    """Return the server's CPU usage in percent of one core while the phones respond to its pings.
+    The time is divided into three intervals, and the lowest value counts.
+    """
     percentages = []
     for _ in range(3):
         cpu_before, started_at = processes.tree_cpu_seconds(server.pid), time.monotonic()

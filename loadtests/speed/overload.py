@@ -76,7 +76,9 @@ async def route(request):
 
 
 def split_cpus() -> tuple[set[int], set[int]]:
-    """Split the CPUs between server and generator; a single CPU is shared."""
+    """Return the set of CPUs for the server and the set for the load generator, half each. On a
+    machine with one CPU, both get that CPU.
+    """
     cpus = sorted(os.sched_getaffinity(0))
     middle = len(cpus) // 2
     return (set(cpus[:middle]), set(cpus[middle:])) if middle else (set(cpus), set(cpus))

@@ -84,7 +84,9 @@ class PolicyBenchmark:
 
 
 def measure_policy_cost(kind: str) -> tuple[float, float]:
-    """Return the best microseconds per message without and with the policy."""
+    """Measure the CPU microseconds per request of the SIP method `kind`, without and with the
+    default policy. Return both values, each from its fastest round.
+    """
     with tempfile.TemporaryDirectory() as directory:
         pair = []
         for with_policy in (False, True):

@@ -175,12 +175,14 @@ class PushCallRun:
 
 
 def is_app_switched_off(user: str) -> bool:
-    """Return True if this app is switched off and ignores pushes."""
+    """Return True if the simulated mobile app of `user` is switched off, and so does not react to
+    push notifications.
+    """
     return user.startswith("asleep") and user.endswith("0")
 
 
 def memory_kb(server: Sipherd) -> dict[str, int]:
-    """Return the anonymous memory in kB of the roles that handle pushes."""
+    """Return the anonymous memory in kB of the server processes that handle push notifications."""
     found = processes.child_pids_by_role(server.pid)
     return {
         role: sum(map(processes.private_memory_bytes, found[role])) // 1024

@@ -71,7 +71,9 @@ def measure_user_replication_lag(phone: Phone, server: ServerAddress, user: str)
 def measure_replication_lag(
     first: ServerAddress, second: ServerAddress, count: int = 300
 ) -> dict[str, Any]:
-    """Return lag percentiles in ms over `count` phones, and the number never replicated."""
+    """Register `count` phones at `first`, and measure how long each takes to be replicated to
+    `second`. Return the percentiles in ms, and the number that never arrived.
+    """
     run = f"{time.time_ns():x}"
     with Phone("probe", first) as phone:
         users = (f"lag{run}{number}" for number in range(count))
@@ -192,7 +194,9 @@ def compare_standalone_and_pair(
 def measure_lag_under_load(
     first: ClusterNode, second: ClusterNode, rate: float, users: int
 ) -> MeasurementsByName:
-    """Measure the lag while REGISTERs arrive at `rate` per second."""
+    """Measure how long a new registration takes to be replicated from `first` to `second`, while
+    `first` also receives `rate` REGISTERs per second.
+    """
     command = [
         str(compile_load_generator()),
         "refresh",

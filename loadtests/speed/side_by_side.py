@@ -201,7 +201,9 @@ def _describe_error(error: BaseException) -> str:
 
 
 def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> None:
-    """Print the tables, and draw the chart if there is a path for it."""
+    """Print the benchmark results as tables. If `chart` is a path, also draw a chart into that
+    file.
+    """
     costs = [result for name, result in results.items() if name in ALL_CASES]
     rates = [result for name, result in results.items() if name in MAX_RATE_SEARCH_CASES]
     if costs:
@@ -215,7 +217,9 @@ def print_results(results: dict[str, ComparisonResult], chart: Path | None) -> N
 
 
 def parse_arguments() -> argparse.Namespace:
-    """Parse the command line; `rows` becomes a list of row names."""
+    """Parse the command line. The `--rows` option is expanded to a list of the benchmark cases to
+    run.
+    """
     parser = build_option_parser(
         __doc__,
         rows=(DEFAULT_CASES, f"groups or rows, separated by commas: {' '.join(ALL_CASES)}"),

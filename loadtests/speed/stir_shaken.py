@@ -116,7 +116,9 @@ def create_sipherd(directory: Path, files: Path, url: str, operation: str) -> Se
 
 
 class CallDriver:
-    """Plays the caller and the callee on one socket."""
+    """Places test calls through the server, acting as both the caller and the callee on one
+    socket.
+    """
 
     def __init__(self, sock: socket.socket, server: Server, expects_identity_header: bool) -> None:
         self.sock = sock

@@ -156,7 +156,9 @@ def measure_startup_load_time(directory: Path, server: MariaDb, args: argparse.N
 
 
 def create_write_through_node(directory: Path, url: str, phones: int) -> StorageNode:
-    """Create a write-through node with capacity for this many phones."""
+    """Create a server that writes each registration to the database at `url` before it responds.
+    Its location table has room for `phones` phones.
+    """
     node = StorageNode(directory, f'urls = ["{url}"]\nmode = "single-instance-sql-write-through"')
     node.config_path.write_text(
         node.config_path.read_text()

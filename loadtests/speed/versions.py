@@ -55,7 +55,10 @@ def measure_cost_pairs(
 
 
 def summarize_cost_pairs(costs: list[tuple[float, float]]) -> dict[str, Any]:
-    """Return the median costs, their median ratio and its 95 % confidence interval."""
+    """Summarize the CPU times of two sipherd versions, given as (this version, other version) for
+    each pair of runs. Return each version's median, and the median ratio with its 95 % confidence
+    interval.
+    """
     ratios = sorted(current / other for current, other in costs)
     middle, half_width = len(ratios) / 2, 0.98 * sqrt(len(ratios))
     low, high = max(int(middle - half_width), 0), min(int(middle + half_width), len(ratios) - 1)

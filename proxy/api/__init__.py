@@ -1,1 +1,3 @@
-"""The classes that a policy works with, built on the core and the features."""
+"""The policy API: the request, response and server objects that a routing policy works with. They
+are built on the proxy core and the optional features.
+"""

@@ -70,7 +70,9 @@ class PolicyPasswords:
 
 
 class PasswordLookup(Task):
-    """One invocation of the policy's `find_password`."""
+    """One run of the policy's password handler (`find_password`), which supplies a user's password
+    for digest authentication in place of the database.
+    """
 
     def __init__(
         self,
@@ -87,7 +89,7 @@ class PasswordLookup(Task):
         self._subscriber_query = pending_query.query
 
     def start_lookup(self) -> None:
-        """Start the `find_password` coroutine."""
+        """Start the policy's `find_password` coroutine, which looks up the user's password."""
         self.start(PasswordLookup._run)
 
     async def _run(self) -> None:
@@ -106,12 +108,15 @@ class PasswordLookup(Task):
         )
 
     def log_context(self) -> dict[str, object]:
-        """Return the context fields for log lines."""
+        """Return the fields that mark a log line as coming from the policy's password handler."""
         return {"work": "find_password"}
 
 
 def build_subscriber_rows(query: SubscriberQuery, password: str | bytes | None) -> ResultRows:
-    """Build `subscriber` rows from a password, or from "0x" plus an HA1; no rows for None."""
+    """Convert a password from the policy into the rows that `query` would get from the `subscriber`
+    table. `password` is plain text, or "0x" followed by an HA1. None means an unknown user and
+    gives no rows.
+    """
     if password is None:
         return []
     if not isinstance(password, str | bytes):

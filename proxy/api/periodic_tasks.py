@@ -37,7 +37,9 @@ class PeriodicJobs:
         self._jobs: Iterable[PeriodicJobFunction] = ()
 
     def set_jobs(self, functions: Iterable[PeriodicJobFunction]) -> None:
-        """Replace the set of periodic jobs; running ones continue."""
+        """Replace the scheduled jobs with `functions`, the `@every` functions of a newly loaded
+        policy. Jobs that are running are not interrupted.
+        """
         self._jobs = functions
 
     def run_due_jobs(self) -> None:
@@ -71,8 +73,8 @@ class PeriodicJobRun(Task):
         self._policy_gc_guard = job.__globals__.get("on_request")
 
     def resume(self, pending: Pending) -> None:
-        """Resume the periodic job after the awaited operation `pending` has completed, and reset
-        its limit on operations started without waiting.
+        """Resume the periodic job after the awaited operation `pending` has completed. The job may
+        start only a limited number of operations without waiting, and that count restarts here.
         """
         if pending is self.awaited_operation:
             self._operation_count_at_last_resume = self.operation_count

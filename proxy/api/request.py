@@ -142,7 +142,9 @@ class Request(ProxyRequest, Server):
 
     @property
     def is_unsupported(self) -> bool:
-        """True if the Request-URI has registered contacts, but none supports this method (405)."""
+        """True if the Request-URI has registered contacts, but none of them supports the request's
+        method. The usual response is then 405.
+        """
         worker = self.worker
         phones = worker.registrar.lookup_targets(self.uri, "", worker.wall)
         return len(phones) > 0 and not self.is_registered
@@ -155,7 +157,7 @@ class Request(ProxyRequest, Server):
 
     @property
     def description(self) -> SessionDescription:
-        """The request's parsed SDP."""
+        """The request's SDP (session description), parsed on first use."""
         if self._parsed_sdp is None:
             self._parsed_sdp = parse_message_sdp(self.message)
         return self._parsed_sdp
@@ -176,7 +178,10 @@ class Request(ProxyRequest, Server):
         return tuple(self.source.name.decode().split(",")) if self.source.name else ()
 
     def check_source_address(self, group: int, pattern: str | bytes = "") -> AddressRow | None:
-        """Return the `address` row in `group` (0: any) that matches the source, or None."""
+        """Return the row of the `address` table (trusted IP addresses) that matches the request's
+        source, or None. Only rows of `group` are searched, or all rows if it is 0. `pattern` is
+        text that the row's `pattern` column must match.
+        """
         if self.forwarded_by is not None:
             return None
         groups: AddressGroups = self.worker.features[AddressGroups]
@@ -213,7 +218,8 @@ class Request(ProxyRequest, Server):
     def pipe(
         self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None
     ) -> bool:
-        """Check a rate limit; return True and count the request if it is within the limit.
+        """Check the rate limit called `name` (an OpenSIPS pipe). If the request is within the
+        limit, count it and return True. `limit` and `algorithm` override the configured values.
 
         Emergency calls always pass.
         """
@@ -294,7 +300,8 @@ class Request(ProxyRequest, Server):
     def join_profile(
         self, name: StrOrBytes, value: StrOrBytes = "", limit: int | None = None
     ) -> bool:
-        """Add the dialog to a profile; return False if it already has `limit` dialogs.
+        """Count this call in the dialog profile `name` (a named group of calls) under `value`.
+        Return False if `limit` calls are already counted there.
 
         The check and the insertion are atomic across workers. A dialog is created if there is none
         yet. Emergency calls ignore the limit.
@@ -302,7 +309,9 @@ class Request(ProxyRequest, Server):
         return add_to_profile(self, name, value, limit)
 
     def leave_profile(self, name: StrOrBytes, value: StrOrBytes = "") -> bool:
-        """Remove the dialog from a profile before the call ends; return True on success."""
+        """Stop counting this call in the dialog profile `name` under `value`. Return False if it
+        was not counted there.
+        """
         return remove_from_profile(self, name, value)
 
     def watch(self, strangers: bool = False) -> Awaitable[bool]:
@@ -417,7 +426,9 @@ class Request(ProxyRequest, Server):
         return accept_quality_report(self)
 
     def fix_route(self) -> bool:
-        """Restore the Request-URI and Route from the stored dialog; False if there is none."""
+        """Restore the Request-URI and Route of an in-dialog request from its tracked dialog. Return
+        False if the dialog is not tracked.
+        """
         calls = self.worker.features.get(CallTracker)
         self._uri = None
         return calls is not None and calls.restore_route_from_dialog(self.relay_state)
@@ -521,7 +532,9 @@ class Request(ProxyRequest, Server):
         return _make_authorize_awaitable(self, None if realm is None else as_bytes(realm), www, own)
 
     def challenge(self, realm: StrOrBytes | None = None, www: bool | None = None) -> None:
-        """Send a digest challenge: 401 for a REGISTER, 407 for any other request."""
+        """Send a digest challenge for `realm`. It is a 401 if `www` is True, and a 407 if it is
+        False. By default only a REGISTER gets 401.
+        """
         auth = self.worker.features.get(Authentication)
         if auth is None:
             raise RuntimeError("challenge() needs [auth] enabled = true")
@@ -666,7 +679,10 @@ class Request(ProxyRequest, Server):
 @cython.freelist(8)
 @cython.cclass
 class AuthorizeAwaitable:
-    """The awaitable that `authorize` returns; cheaper than a coroutine on the fast path."""
+    """The awaitable that `Request.authorize` returns. Awaiting it performs digest authentication
+    and gives the user, or None. It is a class because that is faster than a coroutine when no
+    database lookup is needed.
+    """
 
     request: Request
     realm: bytes | None

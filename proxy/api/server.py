@@ -168,7 +168,9 @@ class Server(_Runner):
     def pipe(
         self, name: StrOrBytes, limit: int | None = None, algorithm: str | None = None
     ) -> bool:
-        """Check a rate limit; return True and count the use if it is within the limit."""
+        """Check the rate limit called `name` (an OpenSIPS pipe). If this use is within the limit,
+        count it and return True. `limit` and `algorithm` override the configured values.
+        """
         return check_rate_limit(self.worker, as_text(name), limit, algorithm)
 
     def table(self, name: StrOrBytes) -> ScriptTable:
@@ -183,7 +185,9 @@ class Server(_Runner):
             raise ValueError(f"there is no [tables.{as_text(name)}]") from None
 
     def ban(self, address: StrOrBytes, seconds: float) -> bool:
-        """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
+        """Make all cluster nodes drop the traffic from an IP address for `seconds`. Return False,
+        without banning it, if the address is trusted.
+        """
         bans = self.worker.features[PolicyServices].bans
         if bans is None:
             raise RuntimeError("ban() needs [flood] enabled = true")
@@ -220,7 +224,9 @@ class Server(_Runner):
         return request_sender
 
     def translate(self, number: StrOrBytes, plan: int = 1) -> Translation | None:
-        """Translate a number by the `dialplan` table; return None if no rule matches."""
+        """Rewrite a phone number with the rules of the `dialplan` table whose `dpid` column equals
+        `plan`. Return None if no rule matches.
+        """
         return self.worker.features[PolicyServices].dialplan.translate(number, plan)
 
     def count(self, name: StrOrBytes, by: int = 1) -> None:
@@ -238,12 +244,14 @@ class Server(_Runner):
             raise ValueError(f"[metrics] counters has no {as_text(name)}") from None
 
     def profile_size(self, name: StrOrBytes, value: StrOrBytes = "") -> int:
-        """Return the number of dialogs in a profile; without `value`, for all its values."""
+        """Return the number of calls that are counted in the dialog profile `name` under `value`.
+        Without `value`, return the total for the profile.
+        """
         store = require_call_tracker(self.worker).tracker.store
         return store.profiles.count_dialogs(as_bytes(name), as_bytes(value), self.worker.wall)
 
     def lookup(self, uri: StrOrBytes) -> list[Target]:
-        """Return a user's registered contacts, ordered by q."""
+        """Return the reachable registered contacts of the user `uri`, highest q value first."""
         worker = self.worker
         phones = worker.registrar.lookup_targets(parse_uri(as_bytes(uri)), "", worker.wall)
         return filter_reachable_bindings(worker, phones)

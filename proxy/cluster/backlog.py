@@ -1,5 +1,5 @@
 """Replication backlog: the keys of recently changed local records, in the order of the changes
-(R10).
+(rule R10 in ARCHITECTURE.md).
 
 It stores keys rather than values, so a frequently changed record is sent only once.
 
@@ -104,7 +104,9 @@ def encode_backlog_entry(table: int, key: bytes) -> bytes:
 
 
 def append_backlog_entry(buffer: BytesBuilder, table: int, key: bytes) -> int:
-    """Append an encoded backlog entry to `buffer`."""
+    """Append a changed record's table ID and key to `buffer`, encoded as an entry of the
+    replication backlog.
+    """
     offset = buffer.length
     buffer.add(_EMPTY_ENTRY_HEADER)
     p = buffer.buffer

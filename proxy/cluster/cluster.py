@@ -1,5 +1,4 @@
-"""The cluster protocol of one node, without I/O (R14). It takes received frames and the current
-time, and produces the frames to send.
+"""The cluster replication protocol of one node, without I/O (rule R14 in ARCHITECTURE.md).
 
 It uses no sockets, clocks or tables directly. The caller's loop must:
 
@@ -107,7 +106,7 @@ class Cluster:
         self._frame_handlers = self._build_frame_handlers()
 
     def _build_frame_handlers(self) -> dict[int, FrameHandler]:
-        """Return the handler of each kind of frame."""
+        """Return the method that handles each type of cluster message, keyed by `FrameKind`."""
         return {
             FrameKind.HELLO: self.replication.on_hello,
             FrameKind.WELCOME: self.replication.on_welcome,
@@ -126,13 +125,15 @@ class Cluster:
         }
 
     def register_frame_handler(self, kind: FrameKind, handler: FrameHandler) -> None:
-        """Register a handler for the frames of one kind."""
+        """Register `handler` to be called for each received cluster message of the type `kind`."""
         self._frame_handlers[kind] = handler
 
     # -- frames in, frames out ---------------------------------------------------------------------
 
     def on_frame(self, data: bytes, now: int, wall_ms: int) -> None:
-        """Process one frame from the cluster bus. An invalid frame is counted and ignored."""
+        """Process one frame (cluster protocol message) received from another node. An invalid frame
+        is counted and ignored.
+        """
         try:
             frame = decode(data)
             self._dispatch_frame(frame, now, wall_ms)
@@ -161,8 +162,8 @@ class Cluster:
             handler(link, frame, now, wall_ms)
 
     def _relay_frame(self, frame: Frame, now: int) -> None:
-        """Forward a cluster frame from one peer to another peer that it cannot reach directly. A
-        frame is relayed at most once.
+        """Forward a cluster frame between two peers that have no direct link to each other. A frame
+        is relayed at most once.
         """
         can_relay = frame.destination_node_id in self.link_by_peer and frame.kind not in (
             FrameKind.HEARTBEAT,
@@ -199,7 +200,9 @@ class Cluster:
         self._next_counts_report_at = self._next_full_counts_report_at = -1
 
     def drain_outbox(self) -> list[tuple[int, int, bytes]]:
-        """Return and clear the outgoing frames, as (next hop, channel, frame) tuples."""
+        """Return the cluster frames that are waiting to be sent, and empty the queue. Each item is
+        (ID of the next-hop node, heartbeat or data channel, encoded frame).
+        """
         for link in self.link_by_peer.values():
             self.replication.send_pending_ack(link)
         self.anti_entropy.send_pending_snapshot_ack()
@@ -207,14 +210,16 @@ class Cluster:
         return outbox
 
     def drain_log_events(self) -> list[tuple[str, str]]:
-        """Return and clear the pending log events."""
+        """Return the cluster events that are waiting to be logged, and empty their queue."""
         events, self.outbox.log_events = self.outbox.log_events, []
         return events
 
     # -- timers ------------------------------------------------------------------------------------
 
     def tick(self, now: int, wall_ms: int) -> int:
-        """Run the timers that are due and return the latest time to call this method again."""
+        """Run the cluster protocol's timers that are due, such as heartbeats and retransmissions.
+        Return the time by which this method must be called again.
+        """
         is_link_check_due = now >= self._next_link_check_at
         if is_link_check_due:
             for link in self.link_by_peer.values():
@@ -435,7 +440,10 @@ class Cluster:
             self.outbox.counters["counts_refused"] += rejected_count
 
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
-        """Replace the list of cluster peers (clusterer_reload, clusterer_remove_node)."""
+        """Replace the list of cluster peers, for the commands `clusterer_reload` and
+        `clusterer_remove_node`. If several peers can relay frames to a node, `priorities` decides
+        which one does.
+        """
         for peer in [link for link in self.link_by_peer if link not in peers]:
             self.anti_entropy.abort_snapshots_with_peer(peer)
             self.cluster_wide_counts.drop_node_counts(peer)
@@ -450,7 +458,9 @@ class Cluster:
         self._next_link_check_at = self._next_heartbeat_at = -1
 
     def resync_now(self, now: int) -> bool:
-        """Resynchronize with all reachable peers (ul_cluster_sync); return False if none."""
+        """Start comparing the replicated data with all reachable peers, for the `ul_cluster_sync`
+        command. Return False if no peer is reachable.
+        """
         has_live_peer = False
         for link in self.link_by_peer.values():
             if link.receiver.accepts_changes:

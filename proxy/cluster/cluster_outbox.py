@@ -1,4 +1,6 @@
-"""Outbox of a cluster node: outgoing frames with next hop and channel, and log events."""
+"""The queue of frames that a cluster node is about to send to its peers, and of cluster events to
+be logged.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ MAX_QUEUED_LOG_EVENTS = 256
 
 
 class ClusterOutbox:
-    """Outgoing frames, log events and frame counters of one cluster."""
+    """The queue in which the I/O-free cluster code leaves frames to send and events to log. It also
+    keeps the statistics counters for cluster frames.
+    """
 
     def __init__(self, settings: ClusterProtocolSettings, node_start_epoch: int) -> None:
         self.settings = settings
@@ -42,7 +46,9 @@ class ClusterOutbox:
             )
 
     def send_heartbeat(self, peers: tuple[int, ...], sequence: int, body: bytes) -> None:
-        """Queue a heartbeat directly to every peer."""
+        """Queue a heartbeat frame for each of the `peers`. It goes over the direct link and is not
+        relayed by another node.
+        """
         body_sum = crc32(body)
         for peer in peers:
             self._queue_frame(

@@ -33,7 +33,9 @@ GATEWAY_STATE_CODEC: Final = merge.LastWriterWinsCodec()
 
 
 class GatewayStateRecord(NamedTuple):
-    """The latest value of one replicated gateway state record."""
+    """One replicated piece of gateway state, such as a gateway's health, with its version and the
+    node that wrote it.
+    """
 
     gateway_or_node_key: tuple[bytes, ...]
     payload: bytes
@@ -68,7 +70,10 @@ class GatewayStateStore:
         )
 
     def remove_state(self, kind: bytes, subject: bytes, now_ms: int) -> bool:
-        """Replace a state record with a tombstone; return False if there was no record."""
+        """Delete a piece of replicated gateway state by replacing it with a deletion marker
+        (tombstone). `kind` is the type of state, and `subject` names the gateway or node. Return
+        False if it was not stored.
+        """
         return self._write_record(state_record_key(kind, subject), None, now_ms)
 
     def get(self, kind: bytes, subject: bytes) -> GatewayStateRecord | None:
@@ -149,7 +154,9 @@ def commit_state_record(
 
 
 def sweep_tombstones(table: DestinationHealthTable, now_s: int, cutoff_version: int) -> int:
-    """Delete the tombstones with versions below `cutoff_version` and return their number."""
+    """Delete the old deletion markers (tombstones) from the gateway state table, and return their
+    number. A marker is old if its version is below `cutoff_version`.
+    """
     dropped = 0
     for keys in iter_batches(partial(table.scan_expired, now_s), RECORDS_PER_TABLE_SCAN):
         for key in keys:

@@ -1,4 +1,5 @@
-"""Cluster bus frame format: a 44-byte header, a body, and the records in the body.
+"""The format of the frames that cluster nodes exchange: a 44-byte header, a body, and the
+replicated records in the body.
 
 All integers are little-endian. Unknown trailing fields are skipped, so that two software versions
 can share a cluster.
@@ -72,7 +73,10 @@ MAX_RECORD_BODY_BYTES = bounds.MAX_REPLICATED_RECORD_BYTES
 
 
 class Frame:
-    """A decoded cluster bus frame: kind, sender, destination, epoch, sequence and body."""
+    """A decoded message between cluster nodes: its type, sender, destination, sequence number and
+    body. It also carries the sender's start epoch, a number that identifies the sender's current
+    process run.
+    """
 
     __slots__ = (
         "body",
@@ -190,7 +194,9 @@ def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: byte
 
 
 def decode_records(data: bytes, offset: int) -> list[ReplicatedRecord]:
-    """Parse the records of a frame body from `offset`; raise `BadClusterFrame` on a bad length."""
+    """Parse the replicated table records in a cluster frame's body, starting at `offset`. Raise
+    `BadClusterFrame` if a length field is invalid.
+    """
     p = data
     size = len(data)
     if offset + 4 > size:

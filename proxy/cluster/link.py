@@ -23,7 +23,9 @@ MAX_UNANSWERED_PEER_REQUESTS = 8
 
 
 class LinkState(IntEnum):
-    """The state in which this node is receiving a peer's replicated record changes."""
+    """The state of replication from one peer to this node: down, in the handshake, catching up on
+    missed changes, or up to date.
+    """
 
     DOWN = 0
     GREETING = 1
@@ -220,7 +222,9 @@ class LinkSender:
         return True
 
     def check_retransmit_timeout(self, now: int) -> bool:
-        """Return True if the retransmission timeout has expired, and then double the timeout."""
+        """Return True if the peer has not acknowledged replicated changes in time, so that they
+        must be sent again. In that case the timeout is doubled for the next attempt.
+        """
         if (
             not self._unacked_batch_end_positions
             or now - self.last_progress_at < self.retransmit_timeout_ms
@@ -257,7 +261,9 @@ class PeerLink:
 
     @property
     def is_unresponsive(self) -> bool:
-        """True if the peer is reachable but ignores requests; it may have removed this node."""
+        """True if the peer is reachable, but does not respond to this node's replication requests.
+        It may have removed this node from its cluster.
+        """
         return self.unanswered_request_count >= MAX_UNANSWERED_PEER_REQUESTS
 
     @property

@@ -19,7 +19,9 @@ DEFAULT_NODE_PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer t
 
 @dataclass(slots=True)
 class Peer:
-    """A peer's last heartbeat, with its receive time and clock offset."""
+    """What this node knows about another cluster node: its last heartbeat, when that arrived, and
+    how far its clock is from ours.
+    """
 
     node_id: int
     last_seen_at: int = NEVER_SEEN_TIMESTAMP

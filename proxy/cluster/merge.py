@@ -1,4 +1,5 @@
-"""Last-writer-wins merging for tables whose records change as a whole (R11).
+"""Last-writer-wins merging of replicated records that are always replaced as a whole (rule R11 in
+ARCHITECTURE.md).
 
 A body is a 16-byte header followed by the payload. The header is: u64 version, u16 origin node, u8
 flags, u8 zero, u32 expiry time in seconds (0 = never).
@@ -22,22 +23,30 @@ TOMBSTONE_FLAG = 1
 
 
 def encode_live_record(version: int, origin: int, payload: bytes, expires: int = 0) -> bytes:
-    """Return the body of a live record with the given version and payload."""
+    """Encode a replicated record that holds data, as opposed to a deletion marker. `origin` is the
+    ID of the writing node. `expires` is the expiry time in Unix seconds, or 0 for never.
+    """
     return RECORD_HEADER_STRUCT.pack(version, origin, 0, 0, expires) + payload
 
 
 def encode_tombstone(version: int, origin: int) -> bytes:
-    """Return the tombstone body for a removed record."""
+    """Encode the deletion marker (tombstone) that replaces a removed record. `version` is the
+    version of the removal, and `origin` is the ID of the node that made it.
+    """
     return RECORD_HEADER_STRUCT.pack(version, origin, TOMBSTONE_FLAG, 0, 0)
 
 
 def extract_record_payload(body: bytes) -> bytes | None:
-    """Return the payload of a record body, or None if it is a tombstone."""
+    """Return the data of an encoded replicated record without its version header. Return None if
+    the record is a deletion marker (tombstone).
+    """
     return None if body[10] & TOMBSTONE_FLAG else body[RECORD_HEADER_BYTES:]
 
 
 class LastWriterWinsCodec(RecordCodec):
-    """Last-writer-wins codec for records that are replaced as a whole."""
+    """Validates and merges replicated records that are always replaced as a whole. Of two copies,
+    the one that was written last wins.
+    """
 
     def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a well-formed record body."""

@@ -187,7 +187,7 @@ class Hello(NamedTuple):
     optional_tables: tuple[int, ...] = ()  # tables that earlier versions lack
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this HELLO message into the body of a cluster frame."""
         head = _HELLO_STRUCT.pack(
             self.hello_id,
             self.recipient_start_epoch,
@@ -212,7 +212,9 @@ class Hello(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> Hello:
-        """Parse a HELLO frame body."""
+        """Parse the body of a HELLO frame, with which a peer subscribes to this node's record
+        changes.
+        """
         hello_id, epoch, position, wall_ms, count = unpack(_HELLO_STRUCT, body, 0)
         tables = read_bytes(body, _HELLO_STRUCT.size, count)
         offset = _HELLO_STRUCT.size + count
@@ -237,14 +239,16 @@ class Welcome(NamedTuple):
     is_replication_resumed: bool
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this WELCOME message into the body of a cluster frame."""
         return _WELCOME_STRUCT.pack(
             self.hello_id, self.first_change_position, self.is_replication_resumed
         )
 
     @classmethod
     def decode(cls, body: bytes) -> Welcome:
-        """Parse a WELCOME frame body."""
+        """Parse the body of a WELCOME frame, with which a peer accepts this node's subscription to
+        its record changes.
+        """
         hello_id, position, is_resumed = unpack(_WELCOME_STRUCT, body, 0)
         return cls(hello_id, position, bool(is_resumed))
 
@@ -268,12 +272,12 @@ class ReplicationAck(NamedTuple):
     has_all_older_changes: bool  # no older changes are missing either
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this replication acknowledgement into the body of a cluster frame."""
         return _REPLICATION_ACK_STRUCT.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> ReplicationAck:
-        """Parse an ACK frame body."""
+        """Parse the body of the cluster frame in which a peer acknowledges replicated changes."""
         epoch, credit, has_gap, is_complete = unpack(_REPLICATION_ACK_STRUCT, body, 0)
         return cls(epoch, credit, bool(has_gap), bool(is_complete))
 
@@ -290,7 +294,7 @@ class SnapshotRequest(NamedTuple):
     bucket_checksums: bytes
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this snapshot request into the body of a cluster frame."""
         return (
             _SNAPSHOT_REQUEST_STRUCT.pack(self.request_id, CHECKSUM_BUCKET_COUNT)
             + self.bucket_checksums
@@ -317,7 +321,7 @@ class SnapshotEnd(NamedTuple):
     records_checksum: int
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this end-of-snapshot message into the body of a cluster frame."""
         return _SNAPSHOT_END_STRUCT.pack(*self)
 
     @classmethod
@@ -336,7 +340,7 @@ class SnapshotAck(NamedTuple):
     has_missing_frames: bool
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this snapshot acknowledgement into the body of a cluster frame."""
         return _SNAPSHOT_ACK_STRUCT.pack(*self)
 
     @classmethod
@@ -365,7 +369,7 @@ class ClusterHeartbeat(NamedTuple):
     steady_clock_ms: int = 0
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this heartbeat into the body of a cluster frame."""
         pieces = [
             _HEARTBEAT_STRUCT.pack(
                 self.wall_clock_ms,
@@ -461,7 +465,7 @@ class CountsReport(NamedTuple):
     counts: tuple[tuple[int, bytes, int], ...]
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize these dialog profile and rate-limit counts into the body of a cluster frame."""
         pieces = [len(self.counts).to_bytes(2, "little")]
         for kind, name, count in self.counts:
             pieces += [_COUNTS_ENTRY_STRUCT.pack(count, kind, len(name)), name]
@@ -469,7 +473,9 @@ class CountsReport(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> CountsReport:
-        """Parse a COUNTS frame body."""
+        """Parse the body of the cluster frame in which a peer reports its dialog profile and
+        rate-limit counts.
+        """
         entry_count = int.from_bytes(read_bytes(body, 0, 2), "little")
         if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of counters: {entry_count}")

@@ -1,4 +1,6 @@
-"""Arithmetic for dividing a gateway's channels among the nodes that route calls to it."""
+"""Arithmetic for dividing a gateway's concurrent call limit (its channels) among the cluster nodes
+that route calls to it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ class ChannelDemand(NamedTuple):
 
     @property
     def free_channels(self) -> int:
-        """The number of channels that the node has available for new calls."""
+        """The number of additional calls that the node may send to the gateway within its quota."""
         return max(0, self.quota - self.active_calls)
 
     @property

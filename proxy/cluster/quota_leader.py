@@ -79,7 +79,9 @@ class PeerQuotaState:
     assignment_by_gateway: dict[bytes, QuotaAssignment] = field(default_factory=dict)
 
     def on_report(self, message: QuotaReportMessage) -> None:
-        """Store the gateway channel usage that the peer has reported, ignoring outdated entries."""
+        """Store a peer's report of its call quota and active calls for each gateway. An entry is
+        ignored if it refers to an older quota assignment than the stored entry does.
+        """
         self.leader_node_id = message.leader_node_id
         self.leader_start_epoch = message.leader_start_epoch
         self.gateway_count = max(self.gateway_count, message.gateway_count)

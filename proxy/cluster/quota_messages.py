@@ -60,7 +60,7 @@ class QuotaReportMessage(NamedTuple):
     gateway_reports: tuple[GatewayQuotaReport, ...]
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize this report of gateway quotas and usage into the body of a cluster frame."""
         pieces = [_QUOTA_REPORT_HEADER.pack(*self[:4], len(self.gateway_reports))]
         for name, serial, limit, channel_demand, orphaned in self.gateway_reports:
             pieces += [
@@ -114,7 +114,7 @@ class QuotaAssignmentMessage(NamedTuple):
     assignments: tuple[QuotaAssignment, ...]
 
     def encode(self) -> bytes:
-        """Serialize the message to a frame body."""
+        """Serialize these gateway quota assignments into the body of a cluster frame."""
         pieces = [_QUOTA_ASSIGNMENT_HEADER.pack(self.quota_session_id, len(self.assignments))]
         for name, serial, quota in self.assignments:
             pieces += [_QUOTA_ASSIGNMENT_ENTRY.pack(serial, quota, len(name)), name]
@@ -122,7 +122,7 @@ class QuotaAssignmentMessage(NamedTuple):
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
-        """Parse the body of a gateway quota assignment (an QUOTA_ASSIGNMENT frame)."""
+        """Parse the body of a gateway quota assignment (a QUOTA_ASSIGNMENT frame)."""
         session, entry_count = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
         if entry_count > bounds.MAX_SHARED_COUNTS_PER_FRAME:
             raise BadClusterFrame(f"invalid number of quota assignments: {entry_count}")

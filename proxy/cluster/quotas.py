@@ -47,7 +47,9 @@ FAST_USAGE_POLL_INTERVAL_MS = 50
 
 
 class ChannelCounters(Protocol):
-    """Interface to this node's gateway channel counters, which the workers update."""
+    """Interface through which the cluster code reads this node's number of active calls per
+    gateway, and sets how many it may have. The workers update the counts.
+    """
 
     def gateway_usage(self, departed_nodes: frozenset[int]) -> Mapping[bytes, GatewayUsage] | None:
         """Return this node's call counts for each gateway that has a concurrent call limit, or None
@@ -326,8 +328,8 @@ class QuotaCoordinator:
             self._assign_quotas([gateway.gateway_name for gateway in message.gateway_reports], now)
 
     def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall_ms: int) -> None:
-        """Apply the gateway channel quotas that the leader node has assigned (an QUOTA_ASSIGNMENT
-        frame).
+        """Apply this node's new shares of the gateways' concurrent call limits, which the leader
+        node has sent in a QUOTA_ASSIGNMENT frame.
         """
         message = QuotaAssignmentMessage.decode(frame.body)
         is_leader = (link.peer_node_id, frame.sender_start_epoch) == (

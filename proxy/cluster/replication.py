@@ -191,7 +191,9 @@ class Replication:
         return False
 
     def has_sendable_changes(self) -> bool:
-        """Return True if any peer has unsent changes and room in its send window."""
+        """Return True if some peer has not been sent all local record changes, and its limit of
+        unacknowledged frames allows another frame.
+        """
         head = self.backlog.next_change_position
         return any(
             link.next_hop_node_id and link.sender.may_send(head)

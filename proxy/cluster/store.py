@@ -12,7 +12,9 @@ RESULT_CHANGES_LOST = -1  # result of `ReplicatedTables.read_changes` when a ful
 
 
 class ExpiryCutoffs(NamedTuple):
-    """Cutoffs that decide which records and tombstones are too old to accept or keep."""
+    """The time and version limits that decide when a replicated record has expired, and when a
+    deletion marker (tombstone) may be dropped.
+    """
 
     local_node_id: int  # this node's ID
     now_s: int

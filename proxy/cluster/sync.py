@@ -142,7 +142,9 @@ class IncomingSnapshot:
 
 @dataclass(slots=True)
 class OutgoingSnapshot:
-    """Progress of a snapshot that this node is sending to a peer."""
+    """The state of a bulk copy (snapshot) of replicated records that this node is sending to a
+    peer: what has been scanned, sent and acknowledged.
+    """
 
     peer: int
     request_id: int

@@ -1,4 +1,5 @@
-"""Sharing tags, as in OpenSIPS: cluster-wide names that each select one active node (R13).
+"""Sharing tags, as in OpenSIPS: cluster-wide names that each select one active node (rule R13 in
+ARCHITECTURE.md).
 
 The other nodes are backups for the tag. The active node sends pings, ends calls that exceed their
 lifetime, and sends everything else that must be sent only once. Every node starts as a backup. Only
@@ -36,7 +37,9 @@ class SharingTagState:
 
 
 class SharingTags:
-    """This node's view of the sharing tags of one cluster."""
+    """This node's knowledge of which node is active for each sharing tag of one cluster. As in
+    OpenSIPS, a sharing tag names an active/backup group.
+    """
 
     def __init__(self, local_node_id: int, names: tuple[str, ...], max_clock_lead_ms: int) -> None:
         self.local_node_id = local_node_id

@@ -1,1 +1,3 @@
-"""The stateful proxy of RFC 3261 §16. It imports no feature: features attach in hooks.py."""
+"""The stateful SIP proxy of RFC 3261 §16. This package imports no optional feature. Features attach
+themselves through the hooks in hooks.py.
+"""

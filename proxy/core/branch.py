@@ -97,8 +97,8 @@ class Branch(TransactionUser):
     """One branch of a fork: a target, its resolved addresses and the client transaction."""
 
     def init_branch(self, fork: BranchOwner, target: Target, max_breadth: int) -> None:
-        """Initialise a new branch to `target`; this is faster than passing arguments to
-        `__init__`.
+        """Initialise a new branch of `fork` that goes to `target`. This method replaces `__init__`,
+        whose arguments are slower to pass in compiled code.
         """
         self.target = target
         self.status = 0
@@ -146,7 +146,9 @@ class Branch(TransactionUser):
         return status
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Pass a response to the fork, unless the branch has failed over to another address."""
+        """Pass a response to the fork that this branch belongs to. A response from an earlier
+        address is ignored here if the branch has failed over to another one.
+        """
         fork = self.fork
         if client is not self.client_transaction or fork is None:
             return
@@ -190,7 +192,9 @@ class Branch(TransactionUser):
             )
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle the response timeout, the CANCEL timeout or timer C."""
+        """Handle the expiry of one of the branch's timers: the wait for a first response, the wait
+        for a final response after CANCEL, or timer C (RFC 3261 §16.8).
+        """
         fork = self.fork
         if self.state == FINAL_RESPONSE_RECEIVED or fork is None:
             return

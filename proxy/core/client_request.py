@@ -67,7 +67,9 @@ class ClientRequest(TransactionUser):
 
     @property
     def branch(self) -> bytes:
-        """The request's Via branch, derived from `via_branch_seed`."""
+        """The branch parameter of the request's Via. It is derived from `via_branch_seed`, so it
+        stays the same if the request is resent after a crash.
+        """
         return self.worker.signer.via_branch_for_own_request(self.via_branch_seed)
 
     @property
@@ -138,8 +140,8 @@ class ClientRequest(TransactionUser):
             layer.timers.start(worker.now, layer.transaction_timeout, self, 0)
 
     def _build_via_line(self, listener: int, branch_suffix: bytes) -> bytes:
-        """Build the Via line; `branch_suffix` gives the ACK for a 2xx its own branch
-        (§17.1.1.3).
+        """Build the request's Via header line. `branch_suffix` is appended to the branch parameter,
+        because the ACK for a 2xx needs a branch of its own (RFC 3261 §17.1.1.3).
         """
         via = self.worker.identity.via_prefix(listener, self.advertised_name)
         return via + self.branch + branch_suffix + b"\r\n"
@@ -147,7 +149,9 @@ class ClientRequest(TransactionUser):
     # -- transaction events -------------------------------------------------------------------
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
-        """Report a final response, and ACK every 2xx to an INVITE (§13.2.2.4)."""
+        """Handle a response: pass a final status to the `on_final_status` callback, and send an ACK
+        for every 2xx to an INVITE (RFC 3261 §13.2.2.4).
+        """
         status = response.status
         if self.ack_datagram and 200 <= status < 300:
             self.worker.transaction_layer.send_stateless(
@@ -157,11 +161,13 @@ class ClientRequest(TransactionUser):
             self.report_final_status(status)
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
-        """Report 408 because the transaction timed out."""
+        """Report 408 as the request's final status, because its client transaction has timed
+        out.
+        """
         self.report_final_status(STATUS_TIMEOUT)
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
-        """Report 503 because the request could not be sent."""
+        """Report 503 as the request's final status, because it could not be sent."""
         self.report_final_status(STATUS_UNREACHABLE)
 
     def on_transaction_released(self, transaction: Transaction) -> None:

@@ -83,7 +83,9 @@ class EmergencyMatcher:
         return self.numbers[0] if is_sos and self.numbers else uri.user
 
     def is_emergency_number(self, user: bytes) -> bool:
-        """Return True if a user part is an emergency number, which gateways never rewrite."""
+        """Return True if the user part of a URI is a configured emergency number. Such a number is
+        never rewritten for a gateway.
+        """
         end = find_byte(user, 0, len(user), ord(";"))
         if end < 0:
             end = len(user)

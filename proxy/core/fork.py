@@ -65,7 +65,9 @@ FREED_RELAY_PLACEHOLDER = cast("Relay", None)
 
 
 class ForkOwner(TransactionUser):
-    """Interface of the owner of a fork, which is notified of the fork's outcome."""
+    """The interface of the object that started a fork, normally the request being forwarded. The
+    fork notifies it of success, failure or a takeover by another node.
+    """
 
     def on_all_branches_failed(self, fork: Fork, now: float) -> None:
         """Handle the failure of all branches; no final response has been forwarded yet."""
@@ -198,7 +200,9 @@ class Fork(ResponseContext):
         return count
 
     def start_branch(self, target: Target, max_breadth: int, now: float) -> None:
-        """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
+        """Add a branch for `target` and resolve its address. The request is sent at once if no DNS
+        lookup is needed, and otherwise when the lookup completes.
+        """
         branch = self.add_branch(target, max_breadth)
         if target.push_client is not None:
             for feature in self.worker.features.delay_branch_hooks:
@@ -218,7 +222,9 @@ class Fork(ResponseContext):
             self.start_response_timer(branch, self.response_timeout, now)
 
     def start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
-        """Start a branch's response timeout; 0 leaves it to the transaction's timers."""
+        """Start the timer that limits the wait for a branch's first response to `seconds`. With 0,
+        no timer is started, and only the transaction's own timeout applies.
+        """
         if seconds > 0:
             seconds = round_timeout(seconds)
             branch.response_deadline = now + seconds
@@ -373,7 +379,9 @@ class Fork(ResponseContext):
     def on_unusable_response(
         self, branch: Branch, message: Message, error: BadMessage, now: float
     ) -> None:
-        """Drop a response that has no Via but ours; a final one fails its branch with 502."""
+        """Drop a response that cannot be forwarded, for example because this server's Via is its
+        only one. If it is a final response, its branch fails with 502.
+        """
         self.worker.counters.add(DROP_REPLIES, 1)
         self.worker.log.debug("response unusable", target=branch.target.uri, error=error.reason)
         if message.status >= 200 and branch.state != FINAL_RESPONSE_RECEIVED:
@@ -423,7 +431,9 @@ class Fork(ResponseContext):
             self.relay = FREED_RELAY_PLACEHOLDER
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
-        """Handle a timeout or transport error: try the next address, or close the branch."""
+        """Handle a branch's timeout or transport error by trying the target's next address. If
+        there is none, the branch fails with `status`.
+        """
         if branch.state == FINAL_RESPONSE_RECEIVED or (
             branch.client_transaction is not None and self._end_if_other_worker_has_call(now)
         ):

@@ -205,12 +205,16 @@ def header_name_key(name: bytes) -> object:
 
 
 def _header_id_of_name(name: bytes) -> int:
-    """Return the ID of a full or compact header name; 0 if it has none."""
+    """Return the SIP parser's numeric ID for a full or compact header name, or 0 if the parser does
+    not know that header.
+    """
     return header_id_at(name, 0, len(name), len(name)) if name else 0
 
 
 def _header_id_of_line(line: bytes) -> int:
-    """Return the header ID of an added line; 0 if its name has none."""
+    """Return the SIP parser's numeric ID for the header in a complete header line, or 0 if the
+    parser does not know that header.
+    """
     return header_id_at(line, 0, find_byte(line, 0, len(line), ord(":")), len(line))
 
 

@@ -131,7 +131,9 @@ class Feature:
         return False
 
     def local_host_name_for_peer(self, source: Address, socket: bytes) -> bytes:
-        """Return the host name by which a peer knows this server; empty if it has none."""
+        """Return the host name by which the peer at the address `source`, such as a gateway, knows
+        this server. The result is empty if none is configured for that peer.
+        """
         return b""
 
     # -- targets are selected ---------------------------------------------------------------------
@@ -170,7 +172,9 @@ class Feature:
     def check_destination(
         self, relay: Relay, target: Target, address: Address, is_from_dns: bool
     ) -> int:
-        """Return 0 if a request may be sent to a resolved address, else a failure status."""
+        """Check whether a request may be sent to `address`, to which `target` has been resolved.
+        Return 0 to allow it, or the SIP status code with which the branch fails.
+        """
         return 0
 
     # -- a fork starts and ends -------------------------------------------------------------------
@@ -337,7 +341,10 @@ class DialogObserver:
     def is_handled_by_peer_node(
         self, relay: Relay, has_response: bool, unresponsive_branches: list[Branch]
     ) -> bool:
-        """Return True if another anycast node receives the responses to this INVITE."""
+        """Return True if another anycast node receives the responses to this INVITE. `has_response`
+        says whether any response has arrived on this node, and `unresponsive_branches` are the
+        branches that have had none here.
+        """
         return False
 
     def before_stateless_request(self, relay: Relay) -> bool:
@@ -347,7 +354,7 @@ class DialogObserver:
         return True
 
     def on_ack_sent(self, relay: Relay) -> None:
-        """Handle an ACK that was forwarded."""
+        """Update the dialog after its ACK was forwarded."""
 
     def undo_changes_in_response(self, response: Message) -> Message:
         """Return a response in which the CSeq and dialog identifiers are changed back to the values

@@ -139,14 +139,18 @@ class ServerIdentity:
         return self.is_listening_address(uri.host, uri.port)
 
     def get_cached_local_uri(self, text: bytes) -> Uri | None:
-        """Return a cached local URI, or None; the cache is cleared when the domains change."""
+        """Return the parsed form of the URI `text` if it is cached as naming this server, or None.
+        The cache is cleared when the served domains change.
+        """
         if self.domains.served is not self._domains_when_uris_cached:
             self._domains_when_uris_cached = self.domains.served
             self._uri_cache.clear()
         return self._uri_cache.get(text)
 
     def cache_local_uri(self, uri: Uri) -> None:
-        """Cache a local URI that has no user part; a full cache is cleared first."""
+        """Cache a parsed URI that names this server and has no user part, so that it need not be
+        parsed again. A full cache is cleared first.
+        """
         if len(uri.raw) <= MAX_CACHED_URI_BYTES:
             if len(self._uri_cache) >= URI_CACHE_SIZE:
                 self._uri_cache.clear()
@@ -179,7 +183,8 @@ class ServerIdentity:
         )
 
     def record_route_prefix(self, listener: int, advertised_name: bytes) -> bytes:
-        """Return the start of a listener's Record-Route entry, using the host `advertised_name` if
+        """Return the fixed start of this server's Record-Route entry for a listener, such as
+        `<sip:host;lr`. The host name `advertised_name` replaces the listener's address if it is
         given.
         """
         route: bytes = self.record_route_prefixes[listener]
@@ -190,8 +195,9 @@ class ServerIdentity:
         )
 
     def via_prefix(self, listener: int, advertised_name: bytes) -> bytes:
-        """Return the start of a listener's Via line; `advertised_name` is used only for stream
-        transports.
+        """Return the Via header line for requests sent from a listener, up to and including
+        `;branch=`. On any transport but UDP, the host name `advertised_name` replaces the
+        listener's address if it is given.
         """
         via: bytes = self.via_prefixes[listener]
         if not advertised_name or listener < FIRST_STREAM_LISTENER_ID:

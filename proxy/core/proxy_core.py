@@ -179,7 +179,9 @@ class ProxyCore:
             handler(data[1:])
 
     def receive(self, data: bytes, source: Address, listener: int) -> None:
-        """Handle one datagram from the network, trying the response fast path first."""
+        """Handle one datagram from the network. A response is forwarded by the compiled fast path
+        if possible. Anything else is parsed and dispatched.
+        """
         if not forward_response_fast(self.worker, data, listener):
             self._dispatch_parsed_message(_parse_datagram(listener, data), data, source, listener)
 
@@ -236,7 +238,9 @@ class ProxyCore:
     def _reply_stateless(
         self, data: bytes, error: BadMessage, source: Address, listener: int
     ) -> bool:
-        """Send a stateless error response to raw data; return False if none can be built."""
+        """Send a stateless error response to the unparsed request `data`, with the status code of
+        `error`. Return False if no response can be built from it.
+        """
         response = build_parse_error_response(data, error, source)
         if response is None:
             return False

@@ -75,7 +75,9 @@ class ProxyRequest(ServerRequest):
         return self._is_emergency()
 
     def _is_emergency(self) -> bool:
-        """Return `is_emergency`; faster in compiled code than the property."""
+        """Return True if the request belongs to an emergency call. This implements the property
+        `is_emergency`, and is faster to call from compiled code.
+        """
         matcher, message = self.worker.emergency_matcher, self.message
         if not matcher.matches_request(message):
             return False
@@ -251,7 +253,9 @@ class ProxyRequest(ServerRequest):
 
 
 def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
-    """Raise TypeError for anything but a `Target`, and ValueError for an unknown socket."""
+    """Validate the targets that a policy passes to `relay`. Raise TypeError if one is not a
+    `Target`, and ValueError if its socket is not one of this server's listeners.
+    """
     for target in targets:
         if not isinstance(target, Target):
             raise TypeError(f"relay() takes targets from lookup() or target_for(), not {target!r}")

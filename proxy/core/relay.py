@@ -234,7 +234,10 @@ class Relay:
         return address
 
     def get_cached_target_address(self, target: Target) -> Address | None:
-        """Return a target's address from the cache of IP literals (the fast path), or None."""
+        """Return the address of a target whose host is an IP address, from a cache that saves
+        parsing its URI. Return None if it is not cached, or if a Path, Route or next hop decides
+        where the request goes.
+        """
         if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.get_remaining_routes()) > 0:
             return None
         address = self.worker.address_cache.get(
@@ -336,7 +339,9 @@ class Relay:
     def build_branch_request(
         self, target: Target, branch: bytes, listener: int, max_breadth: int
     ) -> bytes:
-        """Build the request for `target` and `listener`; `max_breadth` 0 omits Max-Breadth."""
+        """Build the bytes of the request that is forwarded to `target` from `listener`. `branch` is
+        its Via branch parameter. `max_breadth` is its Max-Breadth value, or 0 to add none.
+        """
         if self.topology_hiding is not None:
             topology = self.worker.features.topology_filter
             assert topology is not None
@@ -396,7 +401,10 @@ class Relay:
     def _set_max_breadth(
         self, edits: tuple[tuple[int, bytes | None], ...], header_buffer: BytesBuilder, breadth: int
     ) -> tuple[tuple[int, bytes | None], ...]:
-        """Set Max-Breadth for downstream proxies (RFC 5393 §5.3.3); return the updated edits."""
+        """Set the Max-Breadth header of the forwarded request to `breadth` (RFC 5393 §5.3.3). An
+        existing header is changed by an entry in the returned `edits`. Otherwise a line is added to
+        `header_buffer`.
+        """
         index = self.message.first_header_index(MAX_BREADTH)
         if index >= 0:
             return (*edits, (index, b"%d" % breadth))
@@ -408,7 +416,9 @@ class Relay:
         return edits
 
     def max_breadth(self) -> int:
-        """Return the request's Max-Breadth, capped at the default."""
+        """Return the request's Max-Breadth (RFC 5393), which limits its parallel branches.
+        `DEFAULT_MAX_BREADTH` is used if the header is absent or larger.
+        """
         value = self.message.header(MAX_BREADTH)
         if value is None:
             return DEFAULT_MAX_BREADTH
@@ -550,7 +560,9 @@ class Relay:
         return values
 
     def rewrite_in_dialog_from_to(self) -> None:
-        """Rewrite an in-dialog request's From and To to the values that its receiver knows."""
+        """Rewrite an in-dialog request's From and To to the values that its receiver knows. This is
+        needed if the policy changed those headers in the initial request.
+        """
         if not contains_text(self.flow_tokens, FROM_TO_TOKEN_PARAM):
             return
         message = self.message
@@ -581,7 +593,9 @@ class Relay:
         tokens: bytes,
         cookie: bytes,
     ) -> None:
-        """Append one Record-Route entry with this dialog's ID, flow tokens and cookie."""
+        """Append one Record-Route entry of this server to `header_buffer`. The entry carries the
+        dialog ID, the flow `tokens` and the signature `cookie`.
+        """
         header_buffer.add(route_prefix)
         header_buffer.add(r2_param)
         if self.did:

@@ -132,7 +132,9 @@ class ServerRequest(PolicyRunner):
     # -- running the policy ---------------------------------------------------------------------
 
     def run(self, policy: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
-        """Preprocess the Route and run the policy for the request."""
+        """Process a new request: remove this server's own Route entries, and then run the routing
+        function `policy` for it.
+        """
         self.policy = policy
         message = self.message
         if self.relay_state.is_invite and not self.in_dialog:
@@ -181,7 +183,9 @@ class ServerRequest(PolicyRunner):
         )
 
     def on_bad_message(self, error: BadMessage) -> None:
-        """Reply with the status of a BadMessage that the policy raised."""
+        """Send an error response because `BadMessage` was raised while the policy ran, for example
+        for a malformed header. The exception supplies the status code and reason phrase.
+        """
         if isinstance(error, BadUri):
             self.worker.counters.add(ids.BAD_URIS_RCVD, 1)
         headers = error.headers if isinstance(error, RequestRejected) else b""
@@ -477,7 +481,9 @@ class ServerRequest(PolicyRunner):
         return status == 0
 
     def _reply_rewriter(self) -> ReplyRewriter | None:
-        """Return the rewriter for this request's responses, or None if none is needed."""
+        """Return the object that passes this request's responses to the policy's `on_reply` handler
+        and restores their From and To. Return None if responses need no rewriting.
+        """
         worker, relay = self.worker, self.relay_state
         if worker.on_reply is None:
             has_changes = relay.headers_before_rewrite or relay.strips_path_from_response

@@ -33,10 +33,10 @@ if not cython.compiled:
 
 
 class Sleep(Pending):
-    """An awaitable delay."""
+    """The awaitable that suspends a policy coroutine until a timer expires."""
 
     def on_timer(self, timer: int, now: float) -> None:
-        """End the delay."""
+        """Resume the sleeping policy coroutine, because its delay has passed."""
         self.finish(None)
 
 
@@ -134,7 +134,9 @@ class PolicyRunner(ForkOwner):
         return pending.in_progress and pending.waiter is None
 
     def prepare_to_suspend(self) -> bool:
-        """Return True if the policy may be suspended and resumed later."""
+        """Prepare for suspending the policy coroutine at an `await`. Return False if it must be
+        abandoned instead. Subclasses override this; by default the result is True.
+        """
         return True
 
     def resume(self, pending: Pending) -> None:
@@ -170,7 +172,9 @@ class PolicyRunner(ForkOwner):
         return pending
 
     def on_policy_returned(self) -> None:
-        """Handle the normal return of the policy."""
+        """Handle the end of a policy coroutine that has returned without an exception. Subclasses
+        override this; by default nothing happens.
+        """
 
     def on_handed_to_other_worker(self) -> None:
         """Clean up after the request was passed to another worker, which runs the policy again."""
@@ -208,5 +212,7 @@ class PolicyRunner(ForkOwner):
             )
 
     def log_context(self) -> dict[str, object]:
-        """Return the context fields for log lines."""
+        """Return the fields, such as the Call-ID, that are added to each log line of this policy
+        run. Subclasses override this; by default there are none.
+        """
         return {}

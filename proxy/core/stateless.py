@@ -74,7 +74,9 @@ def _is_delayed_by_feature(
 def handle_unmatched_response(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> None:
-    """Forward a response without a transaction (§16.7) if its Via branch is ours (R4)."""
+    """Forward a response that matches no transaction statelessly (RFC 3261 §16.7), if its Via
+    branch has this cluster's signature (rule R4 in ARCHITECTURE.md).
+    """
     observer, received = worker.features.dialog_observer, message.data
     pings = worker.nat_ping_scheduler if message.via_count == 1 else None
     if pings is not None and pings.on_response(message.branch, worker.wall_ms):
@@ -147,7 +149,9 @@ def _forward_stateless_response(
     listener: int,
     message: Message,
 ) -> None:
-    """Update the dialog and send a verified response upstream statelessly."""
+    """Forward a response that has no transaction to `address`, and update its dialog record. The
+    signature in its Via branch has already been verified.
+    """
     observer = worker.features.dialog_observer
     if observer is not None:
         observer.on_stateless_response(message, source, listener)
@@ -194,7 +198,9 @@ def _with_callee_contact_token(
 
 
 def _has_forwardable_status(response: Message) -> bool:
-    """Return False for a 408 or a 101 to 199 response to a non-INVITE request (RFC 4320 §4)."""
+    """Return True if a response with this status code may be forwarded. For a non-INVITE request,
+    101 to 199 and 408 must not be forwarded (RFC 4320 §4).
+    """
     status = response.status
     return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
 

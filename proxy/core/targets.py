@@ -209,7 +209,9 @@ def is_secure_target(phone: Target) -> bool:
 def check_destination_allowed(
     relay: Relay, target: Target, address: Address, is_from_dns: bool
 ) -> int:
-    """Return 0 if all features allow a request to go to an address, else a failure status."""
+    """Ask the installed features, such as toll fraud protection, whether a request may be sent to
+    `address`. Return 0 if all allow it, or else the SIP status code with which the branch fails.
+    """
     for feature in relay.worker.features.check_destination_hooks:
         status = feature.check_destination(relay, target, address, is_from_dns)
         if status:

@@ -325,13 +325,15 @@ def read_bridge(payload: bytes) -> Bridge | None:
 
 
 def read_transfer_state(payload: bytes) -> TransferState | None:
-    """Return the transfer in progress in an encoded record, or None."""
+    """Return the state of the call transfer that is in progress in an encoded dialog record, or
+    None if there is none.
+    """
     encoded = read_extension_field(payload, b"plan")
     return TransferState.decode(encoded) if encoded else None
 
 
 def read_parking_state(payload: bytes) -> ParkingState | None:
-    """Return the parking state of an encoded record, or None if it has none."""
+    """Return the call parking state stored in an encoded dialog record, or None if it has none."""
     encoded = read_extension_field(payload, b"parked")
     return ParkingState.decode(encoded) if encoded else None
 
@@ -360,7 +362,9 @@ def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
 
 
 def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -> None:
-    """Store the transfer state in a record; None clears it."""
+    """Store the state of a call transfer in the decoded dialog record `record`. Pass None to remove
+    the state.
+    """
     record.transfer_state = b"" if transfer is None else transfer.encode()
     update_bridge_flag(record)
 
@@ -407,13 +411,17 @@ def update_bridge_flag(record: DialogRecord) -> None:
 
 
 def confirm_leg(leg: Leg, record: DialogRecord) -> None:
-    """Mark a callee leg and its dialog as confirmed when the ACK is sent."""
+    """Set a callee leg and its dialog record to the confirmed state. Call this when the ACK for the
+    leg's 2xx is sent.
+    """
     leg.state = DialogState.CONFIRMED
     record.state = DialogState.CONFIRMED
 
 
 def from_and_to_values(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[bytes, bytes]:
-    """Return the From and To values for a request to one party, as that party knows them."""
+    """Return the From and To header values for an in-dialog request to the caller (if `to_caller`
+    is True) or to `callee`. They have the URIs and tags that the recipient has seen before.
+    """
     if to_caller:
         return _name_addr_with_tag(record.to_uri, callee.tag), _name_addr_with_tag(
             record.from_uri, record.caller.tag
@@ -438,7 +446,9 @@ def last_received_cseq(leg: Leg, from_caller: bool) -> int:
 
 
 def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
-    """Return the highest CSeq sent to one party, whether forwarded or locally generated."""
+    """Return the highest CSeq of the requests sent to the caller (if `to_caller` is True) or to the
+    callee. Both forwarded requests and those that this server generated count.
+    """
     last_cseq, generated, shift_base = leg.caller_cseq, leg.generated_cseq, leg.cseq_shift_base
     if to_caller:
         last_cseq = leg.cseq

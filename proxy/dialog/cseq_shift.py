@@ -31,8 +31,8 @@ if not cython.compiled:
 
 
 def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cseq: int) -> int:
-    """Return the CSeq with which to forward a request that was received with CSeq
-    `received_cseq`.
+    """Return the CSeq with which to forward an in-dialog request that arrived with `received_cseq`.
+    The two differ if this server has inserted requests of its own into the dialog.
     """
     generated = get_u32(
         payload,
@@ -55,7 +55,9 @@ def forwarded_cseq(payload: bytes, leg_offset: int, to_caller: bool, received_cs
 
 
 def original_cseq(payload: bytes, leg_offset: int, to_caller: bool, sent_cseq: int) -> int:
-    """Return the original CSeq of a request that was forwarded with CSeq `sent_cseq`."""
+    """Return the CSeq that a request had when it arrived, given the CSeq `sent_cseq` with which it
+    was forwarded. The two differ if this server has inserted requests of its own into the dialog.
+    """
     generated = get_u32(
         payload,
         leg_offset + (LEG_CALLER_GENERATED_CSEQ_OFFSET if to_caller else LEG_GENERATED_CSEQ_OFFSET),

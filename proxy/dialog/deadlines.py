@@ -84,7 +84,9 @@ def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSetting
 
 
 def _has_cancel_race(record: DialogRecord) -> bool:
-    """Return True if a CANCEL and a 2xx crossed and the policy wants such calls ended."""
+    """Return True if a call must be ended because its CANCEL and its 2xx crossed each other. This
+    applies only if the policy has asked for such calls to be ended.
+    """
     return bool(record.flags & at.FLAG_CANCEL_CROSSED_2XX) and bool(
         record.flags & at.FLAG_END_ON_CANCEL_RACE
     )
@@ -148,7 +150,9 @@ def pings_due(
 
 
 def is_parked_call_check_due(record: DialogRecord, now: int) -> bool:
-    """Return True if it is time to ring back a parked call, or to check whether its ACK arrived."""
+    """Return True if a parked call needs attention now. Either its recall is due, or it must be
+    checked whether the caller's ACK has arrived.
+    """
     return bool(record.parking_state) and _parking_deadline(record) <= now
 
 

@@ -223,7 +223,9 @@ class Dialog:
         real_address: bytes = EMPTY_BYTES,
         flags: int = 0,
     ) -> None:
-        """Record a 2xx to the INVITE that is forwarded upstream."""
+        """Record in the dialog a 2xx to the INVITE, which is being forwarded to the caller. The
+        other arguments describe the callee that answered, as for `on_provisional`.
+        """
         callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             was_ended = self.encoded_record[STATE_OFFSET] == STATE_DELETED
@@ -273,7 +275,8 @@ class Dialog:
                 return
 
     def on_bye_response(self, cseq: int, status: int) -> bool:
-        """Record the final response (408 on timeout) to either party's BYE with this CSeq.
+        """Record the final response to the BYE with the CSeq `cseq`, which either party may have
+        sent. `status` is 408 if the BYE timed out.
 
         Return True if it ended the last dialog of the call.
         """
@@ -692,7 +695,10 @@ class Dialog:
 
 
 def make_dialog(store: DialogStore, key: bytes, payload: bytes, commit_stamp: int) -> Dialog:
-    """Return a `Dialog` handle for an encoded record."""
+    """Create the `Dialog` object for the encoded record `payload`, which was read from the dialog
+    table under `key`. `commit_stamp` is the change marker from that read, with which a later write
+    detects concurrent changes.
+    """
     dialog = Dialog.__new__(Dialog)
     dialog.store = store
     dialog.key = key

@@ -82,7 +82,9 @@ def mutable_copy_with_extension(
 
 
 def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
-    """Return True if a record lists the dialog profile `name` with this value."""
+    """Return True if the call in an encoded dialog record belongs to the dialog profile `name` with
+    the value `value`.
+    """
     p = payload
     offset = dialog_string_offset(p, PROFILES_INDEX)
     end = offset + get_u16(p, STRING_LENGTHS_OFFSET + 2 * PROFILES_INDEX)
@@ -96,7 +98,9 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
 
 
 def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> bytearray:
-    """Return a mutable copy of a record with one more dialog profile."""
+    """Return a writable copy of an encoded dialog record that also lists the dialog profile `name`
+    with the value `value`.
+    """
     end = dialog_string_offset(payload, PROFILES_INDEX + 1)
     draft = _splice_name_value_pair(payload, len(payload), PROFILES_INDEX, end, end, name, value)
     draft[PROFILE_COUNT_OFFSET] += 1
@@ -164,7 +168,9 @@ def _splice_name_value_pair(
 
 
 def dialog_string_offset(record: bytes, string_index: int) -> int:
-    """Return the offset of the dialog-level string with index `string_index`."""
+    """Return the offset in an encoded dialog record of one of the call's own strings, such as the
+    From URI. `string_index` is the string's index in layout.py.
+    """
     start = RECORD_HEADER_BYTES + record[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for i in range(string_index):
         start += get_u16(record, STRING_LENGTHS_OFFSET + 2 * i)

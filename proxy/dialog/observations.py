@@ -139,7 +139,10 @@ def read_unmatched_message(key: bytes, payload: bytes) -> UnmatchedMessage | Non
 
 
 def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) -> bool:
-    """Handle an ACK or BYE that matches no answered leg; return True if it has ended a call."""
+    """Handle an ACK or BYE for a call leg whose 2xx this node has not recorded. The message is
+    applied to the dialog record, or kept until that record has been replicated here. Return True if
+    it has ended the call.
+    """
     store = dialog.store
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
     callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG_INDEX)

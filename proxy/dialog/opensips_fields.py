@@ -64,12 +64,16 @@ def encode_opensips_list(
 
 
 def parse_opensips_list(blob: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Parse an OpenSIPS list into (name, value) pairs, dropping a truncated last entry."""
+    """Parse a list in the format that OpenSIPS uses in the `vars` and `profiles` columns of its
+    `dialog` table. Return (name, value) pairs, without a truncated last entry.
+    """
     return ((name, value) for name, _, value in parse_opensips_typed_list(blob))
 
 
 def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
-    """Parse an OpenSIPS list into (name, type, value) tuples."""
+    """Parse a list in the `name#type#value|` format that OpenSIPS uses for dialog variables in its
+    database. Return (name, type, value) tuples.
+    """
     fields: list[bytes] = []
     offset = 0
     while match := _LIST_FIELD_PATTERN.match(blob, offset):
@@ -131,8 +135,9 @@ def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
 
 
 def contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the dialog variables with both Contacts, which OpenSIPS requires in each `dialog`
-    row.
+    """Return the two dialog variables in which OpenSIPS' topology hiding stores the parties'
+    Contacts, as (name, value) pairs. OpenSIPS requires them in each `dialog` row, so a missing one
+    gets an empty value.
     """
     preserved = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
     return [(name, preserved.get(name, b"")) for name in HIDING_CONTACT_VARIABLES]
@@ -141,7 +146,9 @@ def contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
 def restore_opensips_data(
     row: dict[str, Any], opensips_data: bytes, profiles: Sequence[tuple[bytes, bytes]]
 ) -> None:
-    """Write the preserved OpenSIPS-only data back into a row."""
+    """Put back into a `dialog` table row the data that only OpenSIPS uses. `opensips_data` is what
+    `extract_opensips_data` saved when the row was loaded.
+    """
     preserved = dict(parse_opensips_list(opensips_data))
     for name in OPENSIPS_ONLY_COLUMNS:
         value = preserved.get(name.encode())

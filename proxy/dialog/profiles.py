@@ -47,7 +47,9 @@ class DialogProfiles:
             self.has_value_by_profile.setdefault(name, True)
 
     def make_table_key(self, name: bytes, value: bytes) -> bytes:
-        """Return the table key for a profile and value; raise `UnknownDialogProfile` if invalid."""
+        """Return the key under which the shared profile table counts the dialogs with this profile
+        name and value. Raise `UnknownDialogProfile` if the configuration does not define them.
+        """
         takes_value = self.has_value_by_profile.get(name)
         if takes_value is None:
             raise UnknownDialogProfile(

@@ -329,7 +329,9 @@ def mutable_copy_with_added_leg(
 
 
 def copy_with_dialog_string(payload: bytes, string_index: int, value: bytes) -> bytes:
-    """Return a copy of an encoded record with one dialog-level string replaced."""
+    """Return a copy of an encoded dialog record in which one of the call's own strings, such as the
+    From URI, is replaced by `value`. `string_index` is the string's index in layout.py.
+    """
     p = payload
     start = RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES
     for i in range(string_index):
@@ -338,7 +340,9 @@ def copy_with_dialog_string(payload: bytes, string_index: int, value: bytes) -> 
 
 
 def copy_with_leg_string(payload: bytes, leg_offset: int, string_index: int, value: bytes) -> bytes:
-    """Return a copy of an encoded record with one string of a leg replaced."""
+    """Return a copy of an encoded dialog record in which one string of a callee leg, such as its
+    Contact, is replaced by `value`. `string_index` is the string's index in layout.py.
+    """
     p = payload
     start = (
         RECORD_HEADER_BYTES
@@ -395,7 +399,9 @@ def _checked_string_length(text: bytes) -> int:
 
 
 def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
-    """Mark a call as ended, together with all its remaining legs, including ringing ones."""
+    """Mark a call as ended in the writable dialog record `draft`, together with all its remaining
+    callee legs, including ringing ones.
+    """
     p = draft
     offset = RECORD_HEADER_BYTES
     while offset < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:

@@ -49,7 +49,9 @@ class RecentMessages:
 
 
 class DialogReplicationWait:
-    """The messages that one worker delays until their dialog record has been replicated."""
+    """Decides whether a worker must put off a SIP message because its dialog record may still
+    arrive from another node. It remembers when each such message was first seen.
+    """
 
     def __init__(self) -> None:
         self._waiting_messages = RecentMessages()

@@ -1,4 +1,6 @@
-"""Removal of ended dialogs: when a record may be deleted, and making it final for its CDR."""
+"""Removal of ended dialogs. This module decides when a record may be deleted, and protects it from
+further changes while its CDR is written.
+"""
 
 from __future__ import annotations
 

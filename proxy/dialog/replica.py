@@ -1,6 +1,6 @@
 """Merging of the copies of a dialog record that two cluster nodes hold.
 
-The copy in which the call has progressed further wins (R11).
+The copy in which the call has progressed further wins (rule R11 in ARCHITECTURE.md).
 
 A dialog record (table 2) is replicated byte for byte as it is stored, because nothing in it is
 node-local. Unlike an AoR with its bindings, it is not divided into separately versioned parts.

@@ -100,7 +100,9 @@ def _main_callee_leg(record: DialogRecord) -> Leg:
 
 
 def dialog_row(record: DialogRecord) -> DialogRow:
-    """Return the database row for an answered dialog; raise `CorruptRecord` if too large."""
+    """Convert the record of an answered dialog to a row of the `dialog` table. Raise
+    `CorruptRecord` if it is too large for the row.
+    """
     leg = _main_callee_leg(record)
     row = {
         "dlg_id": record.db_id,
@@ -382,7 +384,9 @@ def _encode_vars_column(record: DialogRecord) -> bytes:
 
 
 def _copy_without_sdp_and_early_legs(record: DialogRecord, payload: bytes) -> DialogRecord:
-    """Return a copy of a record without SDP and without unconfirmed callee legs."""
+    """Return a smaller copy of a dialog record, without its SDP and its unconfirmed callee legs, so
+    that it fits into a database row.
+    """
     dialog_record = decode(record.key, payload)
     dialog_record.callees = [
         leg for leg in dialog_record.callees if leg.is_confirmed

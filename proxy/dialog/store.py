@@ -299,7 +299,10 @@ class DialogStore:
                 return
 
     def remove_record(self, key: bytes, commit_stamp: int) -> bool:
-        """Delete a record; return False if it has changed meanwhile or the commit failed."""
+        """Delete the dialog record under `key`. `commit_stamp` is the change marker that was
+        returned when the record was read. Return False if the record has changed since, or if the
+        write failed.
+        """
         try:
             return self.table.commit(key, commit_stamp, None, 0, 0)
         except ShmError as error:
@@ -315,7 +318,9 @@ class DialogStore:
 
 
 def dialog_record_version(payload: bytes) -> int:
-    """Return the version of an encoded dialog record."""
+    """Return the replication version of an encoded dialog record, which increases with every
+    change.
+    """
     return get_u64(payload, VERSION_OFFSET)
 
 

@@ -215,7 +215,8 @@ class DialogSweep:
         )
 
     def sweep_tombstones(self, cutoff_version: int, replicated_version: int = 0) -> int:
-        """Delete a batch of dialog tombstones older than `cutoff_version`; return the count.
+        """Delete one batch of the markers of deleted dialogs (tombstones) whose version is below
+        `cutoff_version`. Return how many were deleted.
 
         If the table is nearly full, newer tombstones are deleted too.
 
@@ -258,7 +259,9 @@ class DialogSweep:
         return removed
 
     def remove_stale_profile_members(self) -> int:
-        """Remove profile members whose dialog has ended and return their number."""
+        """Remove from the dialog profiles any calls that have ended but are still counted, for
+        example after a worker crash. Return their number.
+        """
         store = self.tracker.store
         table = store.profiles.table
         rows, self.profile_member_cursor = table.scan_members(

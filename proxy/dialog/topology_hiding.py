@@ -184,7 +184,9 @@ def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
 
 
 def record_has_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
-    """Return True if a dialog record already stores this server's Route values for callee `tag`."""
+    """Return True if the encoded dialog record `payload` already stores, for the callee with the To
+    tag `tag`, the same Route values of this server as the topology hiding state `hiding`.
+    """
     return find_pair_value(_read_hiding_field(payload), tag) == hiding.own_routes
 
 

@@ -320,7 +320,10 @@ class DialogTracker:
 
 
 def _creation_time_after(old_record: bytes, did: bytes, now_ms: int) -> int:
-    """Return the creation time for a record with the ID `did` that replaces `old_record`."""
+    """Return the creation time in ms for a new dialog record that replaces `old_record`. If the
+    dialog ID `did` is unchanged, the old time is kept. Otherwise the result is the current time,
+    but always later than the old one.
+    """
     created_ms = get_u64(old_record, CREATED_MS_OFFSET)
     return created_ms if read_dialog_id(old_record) == did else max(created_ms + 1, now_ms)
 

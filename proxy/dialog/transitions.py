@@ -168,7 +168,9 @@ def is_setup_timeout_recently_reset(payload: bytes, store: DialogStore) -> bool:
 def record_after_1xx(
     payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse
 ) -> bytearray | None:
-    """Return the record updated for a forwarded 1xx, or None if nothing changes."""
+    """Return a copy of the encoded dialog record `payload`, updated for a callee's provisional
+    response to the INVITE. Return None if nothing changes.
+    """
     p = payload
     response = callee.response
     state = p[STATE_OFFSET]
@@ -209,7 +211,10 @@ def record_after_1xx(
 def record_after_2xx(
     payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse, cancelled: bool
 ) -> bytearray | None:
-    """Return the record updated for a forwarded 2xx, or None if nothing changes."""
+    """Return a copy of the encoded dialog record `payload`, updated for a callee's 2xx to the
+    INVITE. Return None if nothing changes. `did` is the dialog ID, and `cancelled` is True if a
+    CANCEL was received for the INVITE.
+    """
     p = payload
     response, contact, address = callee.response, callee.contact, callee.real_address
     socket, destination = callee.socket, callee.destination
@@ -333,7 +338,8 @@ def bring_next_check_forward(draft: bytearray, store: DialogStore) -> None:
 def record_after_ack(
     payload: bytes, store: DialogStore, leg_offset: int, has_missed_2xx: bool, cancelled: bool
 ) -> bytearray | None:
-    """Return the record updated for the ACK of a 2xx, or None if nothing changes.
+    """Return a copy of the encoded dialog record `payload`, updated for the ACK of a 2xx. Return
+    None if nothing changes.
 
     `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
     """
@@ -463,7 +469,9 @@ def copy_with_implied_answer(
 def mark_dialog_ended(
     draft: bytearray, store: DialogStore, reason: int, ended_ms: int, cancelled: bool
 ) -> None:
-    """End a call and all its legs, keeping the record for a while for late messages."""
+    """Mark a call and all its legs as ended in the writable dialog record `draft`. The record stays
+    in the table for a while, so that late messages still match it.
+    """
     p = draft
     end_all_legs(draft, reason, ended_ms)
     pending_flags = get_u32(p, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS
@@ -479,7 +487,10 @@ def mark_dialog_ended(
 def copy_with_remote_target(
     payload: bytes, leg_offset: int, is_caller: bool, contact: bytes, real_address: bytes
 ) -> bytes:
-    """Return the record with a new remote target and real address for one party."""
+    """Return a copy of an encoded dialog record with a new remote target (`contact`) for the
+    caller, or for the callee at `leg_offset`. `real_address` is that party's public address if it
+    is behind NAT.
+    """
     if not contact:
         return payload
     if is_caller:
@@ -498,7 +509,9 @@ def copy_with_remote_target(
 def copy_with_rewritten_uris(
     payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes
 ) -> bytes:
-    """Return the record with the INVITE's rewritten Contact, From and To URIs, if not empty."""
+    """Return a copy of an encoded dialog record that stores the Contact, From and To URIs as they
+    were rewritten in the forwarded INVITE. An empty argument means that the URI was not rewritten.
+    """
     for field, value in (
         (CALLER_CONTACT_INDEX, contact),
         (REWRITTEN_FROM_URI_INDEX, from_uri),

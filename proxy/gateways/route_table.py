@@ -95,7 +95,9 @@ class RouteTable:
         return self.arena.copy(self._extra_data_offset, self._extra_data_bytes)
 
     def matching_prefixes(self, group: int, number: bytes) -> list[tuple[bytes, bytes]]:
-        """Return (prefix, value) for each prefix of `number` in a group, longest first."""
+        """Return (prefix, encoded rules) for each prefix of the dialled `number` that has routing
+        rules in the routing group `group`, longest prefix first.
+        """
         matches = []
         for length in range(min(len(number), MAX_PREFIX_DIGITS), -1, -1):
             if self._used_prefix_lengths_bitmap >> length & 1:

@@ -116,7 +116,9 @@ class DynamicRouter:
         return Routes(members, prefix, rule)
 
     def _gateways_of_destination(self, name: str, random_float: UniformRandom) -> list[Gateway]:
-        """Return the defined gateways that a gateway's or an enabled carrier's name stands for."""
+        """Return the gateways for one name in a routing rule's destination list. The name is that
+        of a gateway or of a carrier. Undefined gateways and disabled carriers are skipped.
+        """
         if not name.startswith("#"):
             return [self.gateways[name]] if name in self.gateways else []
         carrier = self.carriers.get(name[1:])

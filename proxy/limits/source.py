@@ -43,7 +43,9 @@ def source_key_from_sockaddr(sockaddr: bytes) -> int:
 
 
 def format_source_key(source_key: int) -> str:
-    """Format a source key as "192.0.2.1" or "2001:db8:1:2::/64"."""
+    """Convert the integer with which flood protection identifies a source to text, such as
+    "192.0.2.1" or "2001:db8:1:2::/64".
+    """
     if source_key >> 32 == 0xFFFF:
         return str(ipaddress.IPv4Address(source_key & 0xFFFFFFFF))
     prefix = 0 if source_key == KEY_OF_ZERO_IPV6_PREFIX else source_key << 64

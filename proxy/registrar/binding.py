@@ -63,7 +63,7 @@ class LocationErrorCounts:
 @cython.cclass
 class Binding:
     """One registered contact of an address of record (AoR), with its expiry, Call-ID, CSeq, Path
-    and source address (R8).
+    and source address. See rule R8 in ARCHITECTURE.md.
     """
 
     def __init__(self, contact: bytes, call_id: bytes = b"", cseq: int = 0) -> None:

@@ -30,5 +30,8 @@ def commit_location_record(
 def commit_bindings(
     table: SharedHashTable, aor: bytes, commit_stamp: int, bindings: list[Binding]
 ) -> bool:
-    """Encode and commit an AoR's bindings; return False if the record changed meanwhile."""
+    """Write an AoR's bindings to the location table. `commit_stamp` is the change marker that was
+    returned when the record was read. Return False without writing if another process has changed
+    the record since.
+    """
     return commit_location_record(table, aor, commit_stamp, encode(bindings) if bindings else None)

@@ -73,7 +73,9 @@ class LocationEditor:
         now_ms: int,
         received: bytes | None = None,
     ) -> bool:
-        """Set whether a contact is unresponsive to NAT pings; return False if it is not bound."""
+        """Mark a registered contact as responding or not responding to NAT keepalive pings. Return
+        False if the AoR has no such contact.
+        """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, commit_stamp = self._read_bindings(aor)
             version = self._next_version(stored, now_ms)

@@ -36,7 +36,9 @@ class BindingExpiryCutoffs(NamedTuple):
 
 
 def standalone_expiry_cutoffs(node: int, now: int) -> BindingExpiryCutoffs:
-    """Return the times at which bindings expire on a server that is not part of a cluster."""
+    """Return the limits for deleting expired bindings on a server that is not part of a cluster.
+    There is no grace period for clock skew, and no deletion markers (tombstones) are kept.
+    """
     return BindingExpiryCutoffs(node, now, 0, MAX_VERSION)
 
 

@@ -20,7 +20,10 @@ class RegistrationEventLogger:
         self.log = log
 
     def log_change(self, kind: int, registration: ParsedRegister) -> None:
-        """Log a history event for a registration change that is about to be committed."""
+        """Add an event to the registration history for a REGISTER that changes a binding. `kind`
+        says whether a contact is added, changes its address or is removed (see
+        `BindingUpdate.history_event_kind`).
+        """
         if self.log.has_history:
             source, user_agent = registration.source.hostport, registration.user_agent
             event = HistoryEvent(

@@ -25,7 +25,8 @@ _BIT_BY_METHOD_NAME: Final = {name.encode(): bit for name, bit in METHOD_BITS.it
 
 
 def methods_mask(allow: bytes) -> int:
-    """Return the bit mask for an Allow value, or `ALL_METHODS` if it is empty.
+    """Convert the value of an Allow header to a bit mask of SIP methods. An empty value gives
+    `ALL_METHODS`.
 
     Method names are case-sensitive (RFC 3261 §7.1).
     """

@@ -71,7 +71,9 @@ class OpensipsDataCache:
         self._data_by_aor: dict[bytes, dict[str, OpensipsContactData]] = {}
 
     def store_row(self, aor: bytes, row: Mapping[str, Any]) -> None:
-        """Store the OpenSIPS-only data of a row."""
+        """Cache the fields of a `location` row that only OpenSIPS uses, so that they can be put
+        back when sipherd rewrites the row.
+        """
         opensips_data = extract_opensips_data(row)
         if opensips_data != NO_OPENSIPS_DATA:
             self._data_by_aor.setdefault(aor, {})[str(row["contact"])] = opensips_data

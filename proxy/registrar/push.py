@@ -85,7 +85,9 @@ class PushRules(NamedTuple):
 
 
 class PushContact(NamedTuple):
-    """Push data of one Contact: the URI to store, the token and Feature-Caps lines for the 200."""
+    """The result of separating the push parameters (RFC 8599) from a Contact. It holds the URI to
+    store, the push token, and the Feature-Caps header lines for the 200 response.
+    """
 
     contact: bytes
     token: bytes
@@ -102,7 +104,9 @@ class PushablePhone(NamedTuple):
 
     @property
     def token_hash(self) -> bytes:
-        """A hash of the token, which identifies the phone but cannot be used to wake it."""
+        """A hash of the push token. It identifies the phone, but cannot be used to send it push
+        notifications.
+        """
         return blake2b(self.token, digest_size=8).hexdigest().encode()
 
     def push_parameters(self, event: str) -> dict[str, str]:
@@ -219,7 +223,9 @@ def find_push_binding(
 
 
 def read_push_client(payload: bytes, offset: int, aor: bytes) -> PushablePhone | None:
-    """Return the push data of the binding at `offset`, or None if it has no token."""
+    """Return the data needed to send a push notification to a registered phone, or None if it has
+    no push token. `offset` is the offset of its binding in the encoded location record `payload`.
+    """
     extensions = dict(
         decode_pairs(
             payload[

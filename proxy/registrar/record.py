@@ -131,7 +131,9 @@ def is_binding_live(payload: bytes, offset: int, now: int) -> bool:
 
 
 def find_contact_offset(payload: bytes, count: int, contact: bytes) -> int:
-    """Return the offset of the binding with exactly this contact, or -1."""
+    """Return the offset of the binding whose Contact URI is exactly `contact`, or -1 if there is
+    none. `payload` is an encoded location record with `count` bindings.
+    """
     offset = HEADER_BYTES
     for _ in range(count):
         if binding_string_equals(payload, offset, CONTACT_INDEX, contact):
@@ -191,7 +193,10 @@ def copy_with_refreshed_binding(
     q: int,
     origin: int,
 ) -> bytes:
-    """Return a copy of a record with one binding's fixed-size fields updated for a refresh."""
+    """Return a copy of the encoded location record `payload` in which the binding at `offset` has
+    been refreshed by a REGISTER. The other arguments are the binding's new values. Its strings are
+    unchanged.
+    """
     draft = _record_buffer
     draft.reset()
     draft.add(payload)
@@ -208,7 +213,9 @@ def copy_with_refreshed_binding(
 
 
 def highest_version(payload: bytes, count: int) -> int:
-    """Return the highest version among a record's bindings."""
+    """Return the highest replication version among the `count` bindings of the encoded location
+    record `payload`.
+    """
     p = payload
     highest = 0
     offset = HEADER_BYTES + VERSION_OFFSET
@@ -221,7 +228,9 @@ def highest_version(payload: bytes, count: int) -> int:
 
 
 def count_live_bindings(payload: bytes, count: int, now: int) -> int:
-    """Return the number of unexpired bindings in a record."""
+    """Return the number of unexpired bindings in the encoded location record `payload`. `count` is
+    the total number of bindings in it.
+    """
     live = 0
     for index in range(count):
         live += is_binding_live(payload, HEADER_BYTES + index * BINDING_HEADER_BYTES, now)
@@ -229,7 +238,9 @@ def count_live_bindings(payload: bytes, count: int, now: int) -> int:
 
 
 def contact_lines(payload: bytes, count: int, now: int) -> bytes:
-    """Return the Contact lines for a 200 to REGISTER: live bindings with remaining expiry."""
+    """Build the Contact header lines for a 200 to REGISTER, one for each unexpired binding with its
+    remaining seconds. `payload` is the encoded location record, which has `count` bindings.
+    """
     draft = _record_buffer
     draft.reset()
     offset = HEADER_BYTES

@@ -137,7 +137,9 @@ def parse_register_request(
 
 
 def _read_aor(registration: ParsedRegister, to_uri: Uri) -> None:
-    """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
+    """Set `registration.aor` from the To URI of a REGISTER. Reject the request with 404 if the
+    URI's domain is not local (RFC 3261 §10.3, step 5).
+    """
     if not to_uri.is_sip or not to_uri.user:
         raise BadMessage("Not Found", 404)
     domain = registration.rules.domains.local_domain_for_host(to_uri.host)

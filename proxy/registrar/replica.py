@@ -1,5 +1,5 @@
-"""Merging of an AoR's bindings between cluster nodes. The result has the bindings of both, each in
-its newer version (R11).
+"""Merging of an AoR's bindings between cluster nodes. The result has the bindings of both nodes,
+each in its newer version (rule R11 in ARCHITECTURE.md).
 
 A location record (table 1) is replicated as it is stored (`proxy/registrar/layout.py`). Two
 bindings are the same if they have the same nonzero reg-id and the same instance, ignoring case;

@@ -68,7 +68,9 @@ NO_KNOWN_ROWS: Final = KnownDatabaseRows(())
 def make_known_rows(
     versions: Iterable[tuple[int, int]], static_fields_digest: int = 0, removal_version: int = 0
 ) -> KnownDatabaseRows:
-    """Return a `KnownDatabaseRows` for (row ID, version) pairs."""
+    """Build the description of one AoR's database rows (`KnownDatabaseRows`). `versions` holds a
+    (row ID, version) pair for each row.
+    """
     return KnownDatabaseRows(
         tuple(item for pair in versions for item in pair), static_fields_digest, removal_version
     )

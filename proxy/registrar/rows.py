@@ -65,7 +65,9 @@ def split_aor(key: bytes) -> tuple[bytes, bytes]:
 def location_row(
     key: bytes, binding: Binding, row_id: int, to_db_time: DatetimeConverter
 ) -> LocationRow:
-    """Return the row for one binding of the AoR `key`; `row_id` is its contact_id."""
+    """Convert one binding of the AoR `key` to a row of the `location` table. `row_id` is the value
+    for the `contact_id` column, and `to_db_time` converts a Unix time to the database's format.
+    """
     user, domain = split_aor(key)
     behind_nat = binding.flags & FLAG_BEHIND_NAT
     kv_items: dict[str, str] = {}
@@ -142,7 +144,9 @@ def fit_to_column(column: str, value: bytes, kv_items: dict[str, str]) -> str:
 
 
 def ascii_only_row(row: LocationRow) -> LocationRow:
-    """Return an ASCII-only copy of a row, with the original strings preserved in kv_store."""
+    """Return a copy of a `location` row that has only ASCII text, for databases that reject other
+    characters. The original strings are preserved in the `kv_store` column.
+    """
     kv_items = parse_kv_store(row["kv_store"])
     version = kv_items.pop("_v", "0")
     for column in COLUMN_WIDTHS:
@@ -158,7 +162,9 @@ def ascii_only_row(row: LocationRow) -> LocationRow:
 
 
 def read_kv_store_version(kv_store: Any) -> int:
-    """Return the version at the start of a row's kv_store, or 0 if another program wrote it."""
+    """Return the binding version that sipherd stores at the start of the `kv_store` column of a
+    `location` row. Return 0 if another program wrote the column.
+    """
     if not isinstance(kv_store, str) or not kv_store.startswith(KV_STORE_PREFIX):
         return 0
     digits = kv_store[len(KV_STORE_PREFIX) : len(KV_STORE_PREFIX) + 16]
@@ -184,7 +190,9 @@ def parse_kv_store(kv_store: Any) -> dict[str, str]:
 
 
 class LocationRowReader:
-    """Converter from `location` rows of sipherd or OpenSIPS to bindings; tolerates bad values."""
+    """Converts rows of the `location` table, written by sipherd or OpenSIPS, to bindings. It
+    tolerates invalid column values.
+    """
 
     def __init__(
         self,
@@ -209,7 +217,9 @@ class LocationRowReader:
         return user + b"@" + domain if domain else user
 
     def read_binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
-        """Return the AoR key and the binding of a row."""
+        """Convert a row of the `location` table to a `Binding`, and return it with the key of its
+        AoR, as (key, binding).
+        """
         kv_items = parse_kv_store(row["kv_store"])
         binding = Binding(_bytes_from_column("contact", row, kv_items))
         binding.call_id = _bytes_from_column("callid", row, kv_items) or DEFAULT_CALL_ID.encode()
@@ -303,7 +313,9 @@ def _received_address(uri: bytes) -> bytes:
 
 
 def binding_contact_ids(key: bytes, bindings: list[Binding], by_call_id: bool) -> list[int]:
-    """Return the contact_id of each binding; `by_call_id` includes the Call-ID in it."""
+    """Return the value of the `location` table's `contact_id` column for each binding of the AoR
+    `key`. If `by_call_id` is True, the value depends on the binding's Call-ID too.
+    """
     return contact_ids(
         key, [(binding.contact, binding.call_id if by_call_id else b"") for binding in bindings]
     )

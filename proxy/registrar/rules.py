@@ -111,7 +111,9 @@ class RegistrarRules:
                 raise ValueError(message)
 
     def allowed_methods(self, allow: bytes) -> int:
-        """Return the bit mask for an Allow value, cached because few distinct values occur."""
+        """Convert the value of an Allow header to a bit mask of SIP methods. Results are cached,
+        because few distinct values occur.
+        """
         mask = self._allow_mask_cache.get(allow)
         if mask is None:
             mask = methods_mask(allow)

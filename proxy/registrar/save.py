@@ -82,7 +82,9 @@ def _make_result(status: int, reason: bytes, headers: bytes, aor: bytes) -> Regi
 
 @cython.cclass
 class Registrar:
-    """The registrar: applies REGISTER requests to a location table. A reload replaces `rules`."""
+    """Processes REGISTER requests and stores their bindings in a location table. Its settings are
+    in `rules`, which a configuration reload replaces.
+    """
 
     def __init__(
         self,
@@ -301,7 +303,9 @@ def _find_refreshed_binding(payload: bytes, count: int, registration: ParsedRegi
 
 
 def _may_use_outbound(request: Message, contact_headers: bytes) -> bool:
-    """Return False if SIP Outbound cannot apply; this quick check runs for every REGISTER."""
+    """Return False if a REGISTER certainly does not use SIP Outbound (RFC 5626), and True if it
+    might. This is a quick check, because it runs for every REGISTER.
+    """
     if not request.has(SUPPORTED) and not request.has(REQUIRE):
         return False
     return REG_ID_PARAM in contact_headers

@@ -105,7 +105,9 @@ class PerNodeValue:
 
 
 class ScriptTableRecord:
-    """The replicated state of one key in a script table."""
+    """The value stored under one key of a policy's key-value table (script table), in a form that
+    cluster nodes can merge.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,6 @@
-"""The script table API for policies and control commands. Writes retry on conflict."""
+"""The API with which policies and control commands use shared key-value tables (script tables). A
+write is retried if another process has changed the record at the same time.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,9 @@ RecordUpdateFunction = Callable[[ScriptTableRecord, VersionAndNodeId], ScriptTab
 
 
 class ScriptTableContext(NamedTuple):
-    """The node ID, clocks and counters with which a process accesses script tables."""
+    """What one process needs in order to use the policy's key-value tables: the node ID, the clocks
+    and the statistics counters.
+    """
 
     node: int
     clock: HybridClock

@@ -165,7 +165,9 @@ class HashChains:
         )
 
     def is_valid_record(self, offset: int, bucket: int) -> bool:
-        """Return True if the slot at `offset` holds an intact, live record of `bucket`."""
+        """Return True if the slot at `offset` is in use and holds an undamaged record that belongs
+        in the hash bucket `bucket`.
+        """
         size = self.slabs.slot_size(offset)
         if size == 0 or self.arena.u32(offset + _SLOT_STATE_OFFSET) != _SLOT_LIVE:
             return False

@@ -1,5 +1,5 @@
-"""The change ring (R10): a ring buffer in shared memory that logs the table and key of every write,
-for replication and database storage.
+"""The change ring: a ring buffer in shared memory that logs the table and key of every write, for
+replication and database storage (rule R10 in ARCHITECTURE.md).
 
 A writer appends an entry during its commit (about 50 ns), without a lock and without waiting for
 readers. An entry holds a key, never a value. Each reader has its own cursor and fetches the records
@@ -125,7 +125,9 @@ class ChangeRing:
     # -- writers ---------------------------------------------------------------------------------
 
     def append_change(self, table_id: int, key: bytes) -> int:
-        """Log that the record of `key` changed; return the position after the entry."""
+        """Add an entry to the shared change log which says that the record `key` of the table
+        `table_id` was written. Return the log position after the entry.
+        """
         return self._append(table_id, len(key), key)
 
     def append_stripe_change(self, table_id: int, stripe: int) -> int:
@@ -186,12 +188,14 @@ class ChangeRing:
 
     @property
     def head_position(self) -> int:
-        """The position of the next entry. A reader that wants only new changes starts here."""
+        """The position in the shared change log at which the next entry will be written. A reader
+        that wants only future changes starts here.
+        """
         return self.arena.u64(_RING_HEAD_OFFSET)
 
     @property
     def lost_change_count(self) -> int:
-        """The number of changes that could not be logged."""
+        """The number of table writes that could not be entered into this change log."""
         return self.arena.u64(_LOST_CHANGE_COUNT_OFFSET)
 
     def read_entry(self, position: int) -> int:

@@ -87,5 +87,7 @@ class DialogTable(FileTable):
         return early, active
 
     def bucket_records(self, hash32: int) -> list[tuple[bytes, bytes, int]]:
-        """Return (key, payload, expiry) for every record in the bucket of a key hash."""
+        """Return (key, encoded record, expiry time) for every dialog in the hash bucket that the
+        key hash `hash32` selects.
+        """
         return self._read_bucket(hash32 & self.bucket_mask, False, 0)

@@ -54,7 +54,9 @@ class EventFile:
         return self.ring.arena.size
 
     def bucket_events(self, bucket: int) -> Iterator[tuple[int, bytes]]:
-        """Yield (position, encoded event) for the events in a hash bucket, newest first."""
+        """Yield (position, encoded event) for each event in one bucket of the file's search index,
+        newest first.
+        """
         position = self.ring.newest_in_bucket(bucket)
         while self.ring.has_event(position):
             previous = self.ring.previous_in_bucket(position, bucket)

@@ -49,7 +49,9 @@ _AT_SIGN = ord("@")
 
 
 class EventRing:
-    """A ring buffer of events in a mapped file, with a hash index for lookup by name."""
+    """A ring buffer of events in a memory-mapped file. A hash index finds the events of a user,
+    number, host or Call-ID.
+    """
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
@@ -195,12 +197,16 @@ class EventRing:
         return size if 0 < size < bytes_to_end else bytes_to_end
 
     def file_offset(self, position: int) -> int:
-        """Convert a ring position to a file offset."""
+        """Convert an event's position in the ring buffer, which only ever increases, to its byte
+        offset in the file.
+        """
         return _RING_DATA_OFFSET + position % self.size
 
 
 def bucket_for_name(name: bytes) -> int:
-    """Return the index bucket for a user, number, host or Call-ID."""
+    """Return the bucket of the event history's search index in which a user, number, host or
+    Call-ID is listed.
+    """
     return bucket_for_name_slice(name, 0, len(name))
 
 
@@ -220,7 +226,9 @@ def bucket_for_name_slice(data: bytes, offset: int, end: int) -> int:
 
 
 def normalize_search_name(name: bytes) -> bytes:
-    """Normalise a name for lookup: lower case, without the domain or a leading "+"."""
+    """Normalise a user, number, host or Call-ID for searching the event history. The result is in
+    lower case, without a domain or a leading "+".
+    """
     return name.partition(b"@")[0].removeprefix(b"+").lower()
 
 

@@ -87,5 +87,7 @@ class FloodGuard:
         return self.emergency_calls_this_second <= MAX_EMERGENCY_CALLS_PER_S
 
     def count_drop(self) -> None:
-        """Count a dropped datagram."""
+        """Increment the statistics counter of datagrams that were dropped because their source is
+        banned.
+        """
         self.counters.add(self.dropped_counter_id, 1)

@@ -89,7 +89,9 @@ class GatewayTable:
 
     @staticmethod
     def create(path: str | None, rows: int) -> GatewayTable:
-        """Create an empty table; anonymous shared memory if `path` is None."""
+        """Create an empty table for the state of up to `rows` gateways. It is in anonymous shared
+        memory if `path` is None.
+        """
         size = _ROWS_OFFSET + rows * _ROW_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.init_lock(_LOCK_OFFSET)
@@ -129,7 +131,9 @@ class GatewayTable:
 
     @property
     def is_loading_from_db(self) -> bool:
-        """True while a database load is running, whose result may predate recent changes."""
+        """True while the gateways are being loaded from the database. The result of that load may
+        lack changes that were made after it began.
+        """
         return self.arena.u64(_IS_LOADING_FROM_DB_OFFSET) != 0
 
     def set_loading_from_db(self, is_loading: bool) -> None:

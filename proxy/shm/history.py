@@ -86,7 +86,9 @@ UNREGISTRATION_EVENT_KINDS: Final = {EventKind.EXPIRED, EventKind.UNREGISTERED}
 
 
 class HistoryEvent(NamedTuple):
-    """A registration, call or system event in the history, with its repeat count."""
+    """One entry in the history of registrations, calls and system events. Repeats of the same event
+    share one entry, which counts them.
+    """
 
     kind: int
     at_ms: int

@@ -74,7 +74,9 @@ class Inbox:
 
     @staticmethod
     def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> Inbox:
-        """Create an empty ring of `size` bytes (a power of two); anonymous if `path` is None."""
+        """Create an empty inbox with a ring buffer of `size` bytes, which must be a power of two.
+        It is in anonymous shared memory if `path` is None.
+        """
         if size < 4096 or size & (size - 1):
             raise ShmError(f"an inbox's size must be a power of two >= 4096, not {size}")
         total = _RING_DATA_OFFSET + size
@@ -92,7 +94,7 @@ class Inbox:
 
     @staticmethod
     def from_arena(arena: Arena) -> Inbox:
-        """Return the inbox in an existing mapping, without modifying it."""
+        """Attach to the inbox in an existing shared memory mapping, without modifying it."""
         header = layout.read_header(arena, FILE_KIND, FILE_LAYOUT)
         layout.raise_if_header_mismatch(arena, header.geometry[0] + _RING_DATA_OFFSET != arena.size)
         return Inbox(arena)

@@ -68,7 +68,7 @@ class EventOutbox(EventFile):
 
     @property
     def pending_event_count(self) -> int:
-        """The number of events that have not been accepted yet."""
+        """The number of queued events that have not been delivered to their receiver yet."""
         return max(0, self.ring.arena.u64(_NEWEST_SEQUENCE_OFFSET) - self.last_delivered_sequence)
 
     @property
@@ -118,7 +118,9 @@ class EventOutbox(EventFile):
         self.ring.arena.put_u64(_NEWEST_SEQUENCE_OFFSET, event.sequence_number)
 
     def pending_events(self, max_events: int) -> list[UndeliveredEvent]:
-        """Return up to `max_events` of the events not yet accepted, oldest first."""
+        """Return up to `max_events` of the queued events that have not been delivered to their
+        receiver yet, oldest first.
+        """
         last_delivered = self.last_delivered_sequence
         offset = (
             self._last_read_position

@@ -1,4 +1,6 @@
-"""Rate limit pipe operations outside the packet path: listing, load samples, peer counts."""
+"""Operations on rate limiters (pipes) that do not run for every request: listing them, and storing
+CPU load samples and other nodes' request counts.
+"""
 
 from __future__ import annotations
 

@@ -91,7 +91,9 @@ class RateLimitTable:
     def create(
         path: str | None, capacity: int, timing: PipeTiming, *, seed: int = 0
     ) -> RateLimitTable:
-        """Create an empty pipe table; anonymous shared memory if `path` is None."""
+        """Create an empty table for up to `capacity` rate limiters (pipes). It is in anonymous
+        shared memory if `path` is None.
+        """
         geometry = pipe_layout.compute_pipe_file_geometry(capacity, timing)
         arena = layout.allocate_shared_file(path, geometry.file_bytes)
         arena.init_lock(_LOCK_OFFSET)
@@ -238,8 +240,8 @@ class RateLimitTable:
         return sampled_at != 0 and now_ms < sampled_at + _MAX_LOAD_SAMPLE_AGE_MS
 
     def recently_admitted_count(self, offset: int, algorithm: int, now_ms: int) -> int:
-        """Return the number of requests this node recently admitted through the pipe at
-        `offset`.
+        """Return how many requests this node has recently let through one rate limiter (pipe).
+        `offset` is the offset of the pipe's entry in the table.
         """
         if algorithm == _SLIDING_WINDOW_ALGORITHM:
             oldest_epoch = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
@@ -538,7 +540,9 @@ class RateLimitTable:
         return offsets
 
     def active_pipe_offsets(self, now_ms: int) -> list[int]:
-        """Return the entry offsets of the pipes that may have admitted requests recently."""
+        """Return the shared memory offsets of the rate limiters (pipes) that may have admitted
+        requests recently.
+        """
         offsets = []
         for entry_index in range(self.capacity):
             offset = self._entry_offset(entry_index)

@@ -120,7 +120,9 @@ class ProcessTable:
 
     @staticmethod
     def create(path: str | None, rows: int, counters: int, *, boot_id: bytes = b"") -> ProcessTable:
-        """Create an empty table; anonymous shared memory if `path` is None."""
+        """Create an empty table with room for `rows` processes and `counters` statistics counters
+        for each. It is in anonymous shared memory if `path` is None.
+        """
         if rows < 1 or counters < 1:
             raise ShmError("process slots need at least one row and one counter")
         stride = (
@@ -178,7 +180,9 @@ class ProcessTable:
         self.arena.put_u32(offset + _PID_OFFSET, pid)
 
     def set_version(self, row: int, version: str, program_directory: str = "") -> None:
-        """Store the program version and directory of a row's process."""
+        """Store which sipherd version the process in `row` runs, and the directory in which that
+        version is installed.
+        """
         text = version.encode()[:_PROGRAM_VERSION_BYTES].ljust(_PROGRAM_VERSION_BYTES, b"\0")
         directory_bytes = program_directory.encode()[-_PROGRAM_DIR_BYTES:].ljust(
             _PROGRAM_DIR_BYTES, b"\0"
@@ -196,7 +200,9 @@ class ProcessTable:
         return 0
 
     def read_row(self, row: int) -> ProcessRow:
-        """Return a snapshot of one row."""
+        """Return a copy of the data of the process in the row `row`, such as its PID, role and last
+        heartbeat.
+        """
         offset = self._row_offset(row)
         return ProcessRow(
             row=row,
@@ -236,13 +242,17 @@ class ProcessTable:
 
     @property
     def column_count(self) -> int:
-        """The number of counters per row, including those in extension files."""
+        """The number of statistics counters that each process has, including those that did not fit
+        into this file and are stored in an additional one.
+        """
         return self.counter_count + (
             0 if self.overflow_table is None else self.overflow_table.column_count
         )
 
     def counter_total(self, counter: int) -> int:
-        """Return the sum of a counter over all rows since its last reset."""
+        """Return the sum of one statistics counter over all processes, since the counter was last
+        reset.
+        """
         if counter >= self.counter_count:
             return self._overflow_table_for(counter).counter_total(counter - self.counter_count)
         offset = self.counter_arrays_offset + 8 * counter
@@ -254,7 +264,9 @@ class ProcessTable:
         return total if total < 0x8000000000000000 else total - 0x10000000000000000
 
     def counter_totals(self, count: int | None = None) -> list[int]:
-        """Return the totals of the first `count` counters, or of all counters."""
+        """Return the sum over all processes for each of the first `count` statistics counters; by
+        default for all counters.
+        """
         return [self.counter_total(counter) for counter in range(count or self.column_count)]
 
     def reset_counter(self, counter: int) -> None:

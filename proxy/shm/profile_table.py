@@ -83,7 +83,10 @@ class ProfileTable:
 
     @staticmethod
     def create(path: str | None, groups: int, members: int, *, seed: int = 0) -> ProfileTable:
-        """Create an empty table, rounding the sizes up; anonymous if `path` is None."""
+        """Create an empty dialog profile table. It has room for at least `groups` profile values
+        and `members` memberships of dialogs in them. It is in anonymous shared memory if `path` is
+        None.
+        """
         groups = _round_up_to_power_of_two(max(groups, _MAX_ENTRY_HASH_PROBES))
         members = _round_up_to_power_of_two(max(members, _MAX_MEMBER_SLOT_PROBES))
         size = (

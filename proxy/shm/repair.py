@@ -144,7 +144,9 @@ def _is_slot_accounted_for(table: SharedHashTable, offset: int) -> bool:
 
 
 def check_table_file(path: str) -> TableCheckReport:
-    """Check a table file, even while a server uses it. An unused file is not modified."""
+    """Check the consistency of the shared hash table in the file `path`, and return a report. A
+    running server may be using the file. If none is, the file is not modified.
+    """
     try:
         arena = Arena.open_private(path)
         in_use = False
@@ -163,7 +165,9 @@ def check_table_file(path: str) -> TableCheckReport:
 
 
 def check_table(table: SharedHashTable) -> TableCheckReport:
-    """Check the invariants of an attached table, locking one stripe at a time."""
+    """Check the consistency of a shared hash table that is open, and return a report. The table may
+    be in use, because only one group of buckets (a stripe) is locked at a time.
+    """
     return _build_report(table, True, True)
 
 

@@ -26,7 +26,9 @@ class ShardTable:
 
     @staticmethod
     def create(path: str | None, workers: int) -> ShardTable:
-        """Create a table that distributes the shards over workers 0 to `workers` - 1."""
+        """Create a table that divides the Call-ID hashes evenly among the workers 0 to `workers` -
+        1.
+        """
         size = _SHARDS_OFFSET + 2 * SHARD_COUNT
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, FILE_KIND, FILE_LAYOUT, (SHARD_COUNT,))
@@ -62,7 +64,9 @@ class ShardTable:
             self.assign_shard(shard, workers[shard % len(workers)])
 
     def copy(self) -> ShardTable:
-        """Return a private copy of the current table."""
+        """Return a copy of this mapping from Call-ID hashes to workers. Later changes to the shared
+        table do not affect the copy.
+        """
         copied = ShardTable.create(None, 1)
         copied.distribute_shards([self.owning_worker(shard) for shard in range(SHARD_COUNT)])
         return copied

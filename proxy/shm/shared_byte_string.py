@@ -53,7 +53,7 @@ class SharedByteString:
         return self.arena.u32(_WRITE_COUNT_OFFSET)
 
     def write(self, text: bytes) -> None:
-        """Replace the text atomically. Only one process may write."""
+        """Replace the shared byte string with `text` atomically. Only one process may write."""
         if len(text) > self.buffer_bytes - 16:
             raise ShmError(f"a page holds at most {self.buffer_bytes - 16} bytes, not {len(text)}")
         serial = (self.arena.u32(_WRITE_COUNT_OFFSET) + 1) & 0xFFFFFFFF

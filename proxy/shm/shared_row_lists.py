@@ -158,7 +158,9 @@ class SharedRowLists:
 
 
 def pack_rows(rows: Rows) -> bytes:
-    """Encode rows as bytes, preceded by the row count."""
+    """Serialize database rows for storage in shared memory. The result starts with the number of
+    rows.
+    """
     return len(rows).to_bytes(4, "little") + pack_row_chunk(rows)
 
 

@@ -88,7 +88,9 @@ def _encode_page_table_entry(size_class: int, free_list: int) -> int:
 
 
 class SlabAllocator:
-    """The slab allocator of one shared table: its pages, page table and free lists."""
+    """Allocates the memory for the records of one shared table. Each memory page is divided into
+    slots of one size, and free slots are kept in lists by size.
+    """
 
     def __init__(
         self, arena: Arena, lists_at: int, table_at: int, pages_at: int, page_count: int
@@ -430,7 +432,9 @@ class SlabAllocator:
         return 0
 
     def recover_abandoned_free_list(self, size_class: int, free_list: int) -> bool:
-        """Rebuild a free list if its lock holder died, without blocking; True if rebuilt."""
+        """Rebuild a list of free slots if the process that held its lock has crashed, and return
+        True if it was rebuilt. This never waits for the lock.
+        """
         lock_at = self.free_list_lock_offset(size_class, free_list)
         lock_result = self.arena.try_lock(lock_at)
         if lock_result == _LOCK_BUSY:

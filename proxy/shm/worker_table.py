@@ -48,7 +48,7 @@ _MASK64: Final = (1 << 64) - 1
 
 
 class WorkerCommand(enum.IntEnum):
-    """The supervisor's command to the worker in a slot."""
+    """What the supervisor tells a worker process to do, such as serve, drain or exit."""
 
     NO_WORKER = 0  # the slot has no worker
     INITIALIZE = 1  # initialise, but do not read the sockets yet
@@ -117,7 +117,9 @@ class WorkerTable:
     # -- written by the supervisor -----------------------------------------------------------------
 
     def increment_version(self) -> int:
-        """Increment the version so that all workers reread the table; return the new version."""
+        """Increment this table's change counter, which makes all workers reread the supervisor's
+        commands. Return the new value.
+        """
         version = self.version + 1 & 0xFFFFFFFF
         self.arena.put_u32(_TABLE_VERSION_OFFSET, version)
         return version
@@ -181,8 +183,8 @@ class WorkerTable:
         )
 
     def socket_drop_baseline(self, worker_slot: int) -> int | None:
-        """Return the kernel's drop count from which a worker's socket drops are counted; None if
-        unset.
+        """Return the kernel's count of dropped datagrams on a worker's sockets as it was last
+        stored, or None if it never was. New drops are counted relative to this value.
         """
         baseline = self.arena.u64(_slot_offset(worker_slot) + _SOCKET_DROP_BASELINE_OFFSET)
         if baseline == _SOCKET_DROP_BASELINE_UNSET:

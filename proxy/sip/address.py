@@ -142,7 +142,9 @@ def address_from_sockaddr(raw: bytes) -> Address:
 
 
 def uncached_address(raw: bytes) -> Address:
-    """Return the `Address` for a raw sockaddr without caching it, and without an IPv6 zone."""
+    """Convert a raw sockaddr to an `Address`, bypassing the address cache. An IPv6 zone ID is
+    dropped.
+    """
     return _build_address(raw[:24] + bytes(4) if len(raw) == 28 else raw)
 
 

@@ -228,7 +228,9 @@ class NameAddr:
         return unquote(self._raw_display_name.strip())
 
     def param(self, name: bytes) -> bytes | None:
-        """Return a header parameter's value; None if absent, b"" if it has no value."""
+        """Return the value of a header parameter such as `tag`. The result is None if the parameter
+        is absent, and b"" if it has no value.
+        """
         return find_param(self.params, name)
 
     def __repr__(self) -> str:

@@ -175,7 +175,10 @@ def skip_status_line(data: bytes, start: int, end: int) -> int:
 
 
 def method_name(buffer: bytes, start: int, end: int, data: bytes) -> str:
-    """Return the method in `buffer[start:end]`, as a shared string object if it is a known one."""
+    """Return the SIP method in `buffer[start:end]` as a string. For a well-known method an existing
+    string is reused, so that nothing is allocated. `data` is the same message as `buffer`, as a
+    bytes object.
+    """
     length = end - start
     method_index = METHOD_INDEX_BY_HASH[(length * 10 + buffer[start]) & 127]
     offset = method_index * 16
@@ -288,7 +291,9 @@ def _skip_quoted_pairs(data: bytes, start: int, end: int) -> int:
 
 
 def check_call_id(data: bytes, start: int, end: int) -> int:
-    """Raise BadMessage unless the Call-ID is one word of valid length (§25.1, lenient)."""
+    """Validate the Call-ID in `data[start:end]`; raise BadMessage unless it is one word of an
+    allowed length. The check is more lenient than RFC 3261 §25.1.
+    """
     if start == end or end - start > _MAX_CALL_ID_BYTES:
         raise BadMessage("Call-ID: empty or too long")
     if span_call_id(data, start, end, CALL_ID_CHARS) < end:

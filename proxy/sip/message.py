@@ -220,7 +220,9 @@ class Message:
         return slice_bytes(self.data, self.via_offsets[2], self.via_offsets[12])
 
     def sent_by_and_branch(self) -> bytes:
-        """Return "sent-by;branch=..." of the topmost Via, for transaction matching (§17.2.3)."""
+        """Return the sent-by and the branch of the topmost Via as one "sent-by;branch=..." string,
+        for transaction matching (RFC 3261 §17.2.3).
+        """
         offset = self.via_offsets[5]
         sent_by_end = self.via_offsets[12]
         if offset == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_PARAM_PREFIX:

@@ -252,7 +252,7 @@ class MessageEdits:
         return 0
 
     def remove_routes(self, request: Message, count: int) -> int:
-        """Add edits that remove the first `count` Route values."""
+        """Add the edits that remove the first `count` Route values from `request`."""
         p = request.data
         if not cython.compiled:
             p = request.data + b"\0"

@@ -140,7 +140,9 @@ def parse_uri(raw: bytes) -> Uri:
 
 
 def uri_has_host(value: bytes, host: bytes) -> bool:
-    """Return True if an unparsed URI or Contact probably has this host or a subdomain of it."""
+    """Return True if a URI or Contact value appears to have the host `host` or a subdomain of it.
+    This is a quick check that does not parse the value, so it is not exact.
+    """
     p = value
     return uri_slice_has_host(p, 1 if value and p[0] == ord("<") else 0, len(value), host)
 

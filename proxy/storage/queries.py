@@ -35,7 +35,9 @@ _MAX_FIELDS: Final = 0xFFFF
 
 
 class QueryKind(enum.IntEnum):
-    """The type of a storage query. Brackets in the comments list the query's fields."""
+    """The type of a query that another process sends to the storage process, which accesses the
+    database. The comment on a member lists the query's fields in brackets.
+    """
 
     FLUSH = 1  # write all pending changes now
     SYNC = 2  # compare the whole table with the database
@@ -71,7 +73,7 @@ class QueryStatus(enum.IntEnum):
 
 
 class StorageQuery(NamedTuple):
-    """A query as the storage process receives it."""
+    """A request for a database operation that another process has sent to the storage process."""
 
     kind: int
     sender_worker: int
@@ -180,7 +182,9 @@ def _decode_fields(data: bytes, offset: int) -> tuple[FieldValues, int]:
 
 
 def column_to_field(value: object) -> bytes | None:
-    """Convert a column value to a message field: text as UTF-8, numbers in decimal."""
+    """Convert a database column value to bytes for a query result message. Text becomes UTF-8 and
+    numbers become decimal digits. None (NULL) and bytes are unchanged.
+    """
     if value is None or isinstance(value, bytes):
         return value
     return str(value).encode("utf-8", "replace")

@@ -23,7 +23,9 @@ MAX_REJECTED_WRITES: Final = 3_000
 
 
 def aor_change_hash(aor: bytes, version: int) -> int:
-    """Return the hash that identifies one change to one AoR."""
+    """Return a hash of an AoR and the version of its location record. It identifies one
+    registration write in the list of writes that the database has rejected.
+    """
     digest = blake2b(aor, digest_size=8, key=version.to_bytes(8, "little")).digest()
     return int.from_bytes(digest, sys.byteorder)
 

@@ -256,21 +256,27 @@ def upsert_tombstone(dialect: str) -> Insert:
 
 
 def select_tombstones() -> Select[Any]:
-    """Build a SELECT for the tombstones written at or after `since` (database time)."""
+    """Build a SELECT for the markers of removed contacts (tombstones) that were written at or after
+    the bound parameter `since`, a time on the database's clock.
+    """
     tombstone = schema.removed_contacts.c
     columns = (tombstone.id, tombstone.aor, tombstone.record, tombstone.version)
     return select(*columns).where(tombstone.noted_at >= bindparam("since"))
 
 
 def delete_old_tombstones() -> Delete:
-    """Build a DELETE for the tombstones written earlier than the parameter `before`."""
+    """Build a DELETE for the markers of removed contacts (tombstones) that were written before the
+    time in the bound parameter `before`.
+    """
     return delete(schema.removed_contacts).where(
         schema.removed_contacts.c.noted_at < bindparam("before")
     )
 
 
 def upsert_provisioned_state(dialect: str) -> Insert | TextClause:
-    """Build an upsert for the version and checksums of a provisioned record."""
+    """Build an upsert for the replication version and checksums of one provisioned record, such as
+    a subscriber or a gateway.
+    """
     table = schema.provisioned
     if dialect in UPSERT_INSERT_BY_DIALECT:
         insert = UPSERT_INSERT_BY_DIALECT[dialect](table)

@@ -207,7 +207,9 @@ def cache_last_scan(message: bytes, start: int) -> None:
 
 
 def scan_headers(message: bytes) -> HeaderScan:
-    """Return the header scan of a complete message; valid until the next scan."""
+    """Quickly scan the headers of a complete SIP message for its Call-ID hash, Via branch and
+    method. The returned object is reused, so it is valid only until the next scan.
+    """
     if _cached_header_scan.data is not message:
         _cached_header_scan.scan_message(message, 0, len(message))
     return _cached_header_scan
@@ -255,7 +257,9 @@ def ensure_content_length(message: bytes) -> bytes:
 
 
 def is_response(data: bytes) -> bool:
-    """Return True if the message starts like "SIP/"; a method never contains a slash."""
+    """Return True if a message is a SIP response, that is, if it starts with "SIP/". A request
+    cannot, because a method never contains a slash.
+    """
     p = data
     return len(data) > 3 and p[3] == ord("/")
 

@@ -51,7 +51,9 @@ class PendingStreamRequest(TimerOwner):
         data: bytes,
         branch_hash: int,
     ) -> None:
-        """Initialise the object for a request; cheaper than passing arguments to `__init__`."""
+        """Store a request from a TCP, TLS or WebSocket connection in this object. This is separate
+        from `__init__` because passing arguments to a constructor is slower.
+        """
         self.retransmitter = retransmitter
         self.connection = connection
         self.data = data

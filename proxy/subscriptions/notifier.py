@@ -49,7 +49,9 @@ MAX_CALL_PROBES_PER_TICK: Final = 200
 
 
 class NotifiedState(NamedTuple):
-    """The state last sent to a watcher."""
+    """The BLF or presence state that was last sent to a watcher in a NOTIFY, and when it was
+    sent.
+    """
 
     sent_at: float
     subscribe_cseq: int  # CSeq of the SUBSCRIBE that it refers to
@@ -163,7 +165,9 @@ class Notifier:
                 self._schedule_check(aor, now)
 
     def watchers_at_subscription_limit(self) -> list[bytes]:
-        """Return the watchers that have reached the limit of subscriptions."""
+        """Return the watchers that already subscribe to the maximum number of users
+        (`MAX_WATCHED_USERS`).
+        """
         return [
             watcher
             for watcher, count in self._subscription_count_by_watcher.items()
@@ -302,7 +306,9 @@ class Notifier:
     def _state_by_event_package(
         self, aor: bytes, phones_by_id: dict[bytes, Target], with_presence: bool
     ) -> dict[bytes, str]:
-        """Return a user's current state for each event package."""
+        """Return a user's current BLF state and presence state as XML fragments, keyed by SIP event
+        package (`dialog` and `presence`).
+        """
         calls = self.user_calls.find_calls_of_user(aor, phones_by_id)
         first_call = calls[0] if calls else None
         phones = [

@@ -74,7 +74,9 @@ def watched_aor(key: bytes) -> bytes:
 
 
 def decode_watchers(payload: bytes | None) -> list[Binding]:
-    """Decode the subscriptions in a record; a corrupt record counts as empty."""
+    """Decode the BLF and presence subscriptions in one record of the subscription table. Return no
+    subscriptions if the record is corrupt.
+    """
     try:
         return [] if payload is None else decode(payload)
     except CorruptRecord:
@@ -115,7 +117,9 @@ class Subscriptions:
         return watchers
 
     def find_subscription(self, aor: bytes, subscription_id: bytes) -> Binding | None:
-        """Return the subscription with this ID, even if it has just expired, or None."""
+        """Return the subscription to the user `aor` that has this ID, or None. A subscription that
+        has expired but is still stored is returned too.
+        """
         return next(
             (
                 binding

@@ -141,7 +141,9 @@ class UserCallIndex:
         return old_parties | parties
 
     def live_calls(self) -> Iterator[tuple[bytes, frozenset[bytes]]]:
-        """Yield the key and the parties of each live call."""
+        """Yield, for each call that has not ended, its dialog table key and the users and phones
+        that take part in it.
+        """
         yield from self._parties_by_call_key.items()
 
     def registered_phones(self, aor: bytes, now: int) -> dict[bytes, Target]:

@@ -115,7 +115,9 @@ class TraceSelector:
                 self.mask_of_unfiltered_traces |= 1 << trace.number
 
     def matching_trace_mask(self, data: bytes, sockaddr: bytes) -> int:
-        """Return the mask of the traces that match a message from or to `sockaddr`."""
+        """Return a bit mask of the active SIP traces that capture the message `data`, with one bit
+        per trace. `sockaddr` is the address that the message came from or goes to.
+        """
         if not self.filters:
             return self.mask_of_unfiltered_traces
         cached_mask = (

@@ -14,7 +14,9 @@ OUTGOING_MESSAGE_FLAG: Final = 1 << 15  # flag in the trace mask: the message is
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """An active SIP trace with its collector and filter. It captures whole matching calls."""
+    """An active SIP trace: the filter that selects calls, and the collector to which all messages
+    of those calls are sent.
+    """
 
     number: int  # bit number in the trace mask
     name: str

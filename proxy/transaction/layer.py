@@ -115,7 +115,9 @@ class TransactionUser(TimerOwner):
         """Handle a response that a client transaction passes to its transaction user."""
 
     def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
-        """Handle the expiry of timer B, F or H."""
+        """Handle a transaction that has timed out without a final response or an ACK (timer B, F or
+        H of RFC 3261).
+        """
 
     def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Handle a failure to send one of the transaction's messages."""
@@ -128,8 +130,8 @@ class TransactionUser(TimerOwner):
         """
 
     def on_transaction_released(self, transaction: Transaction) -> None:
-        """Drop any reference to a finished transaction, because reference cycles are never
-        collected.
+        """Handle the end of a transaction. The transaction user must drop its references to it,
+        because reference cycles are never garbage-collected.
         """
 
 
@@ -150,7 +152,9 @@ class Transaction(TransactionEntry):
         listener: int,
         call_id_hash: int,
     ) -> None:
-        """Initialise the transaction; cheaper than passing arguments to `__init__`."""
+        """Set the fields of a newly created transaction. This is separate from `__init__` because
+        passing arguments to a constructor is slower.
+        """
         self.layer = layer
         self.machine = machine
         self.call_id_hash = call_id_hash
@@ -572,7 +576,9 @@ class TransactionLayer:
                 transaction.datagram = b""
 
     def _detach_transaction_user(self, transaction: Transaction) -> None:
-        """Detach a transaction from its transaction user, and notify the user."""
+        """Remove a transaction's reference to its transaction user (TU, RFC 3261 §5), and call the
+        TU's `on_transaction_released`.
+        """
         user = transaction.transaction_user
         if user is not None:
             transaction.transaction_user = None

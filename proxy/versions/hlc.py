@@ -60,5 +60,7 @@ def version_milliseconds(version: int) -> int:
 
 
 def version_counter(version: int) -> int:
-    """Return the logical counter part of a version."""
+    """Return the low 16 bits of a record version. This counter orders the changes that have the
+    same millisecond timestamp.
+    """
     return version & LOGICAL_COUNTER_MASK

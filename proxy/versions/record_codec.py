@@ -23,7 +23,9 @@ class RecordCodec:
         raise NotImplementedError
 
     def highest_version(self, body: bytes) -> int:
-        """Return the highest version in a record."""
+        """Return the highest replication version in the encoded record `body`. A record can have
+        several, for example one for each binding of an AoR.
+        """
         raise NotImplementedError
 
     def compute_fingerprints(self, body: bytes) -> int:

@@ -41,7 +41,9 @@ PROBLEM_NON_CDR_TEXT: Final = 2
 
 
 class SkippedInput(NamedTuple):
-    """A part of a file that was skipped."""
+    """A part of a CDR file that could not be read as a CDR. `line` is its line number, `text` is
+    the message for the operator, and `kind` is one of the `PROBLEM_*` constants.
+    """
 
     line: int
     text: str

@@ -42,7 +42,9 @@ class SubcommandArgument(NamedTuple):
 
 
 class Subcommand(NamedTuple):
-    """A subcommand: its name (prefixed by its group), handler function and arguments."""
+    """One subcommand of the `sipherd` command line, such as `db import`, with its arguments and the
+    function that runs it.
+    """
 
     name: str
     handler: Callable[..., int | None]
@@ -613,7 +615,9 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
     CONFIG_ARGUMENT,
 )
 def table_check(file: Path | None, config: Path) -> None:
-    """Verify a table file and print a summary. Exit status 1 if it has errors."""
+    """Check a shared-memory table file for corruption and print a summary. The default is the
+    location table's file. Exit status 1 if it has errors.
+    """
     from proxy.shm.repair import check_table_file as check_file
     from workers.tables.location import LOCATION_FILE
 

@@ -1,4 +1,4 @@
-"""Adapter between replication and one shared table: reading and committing its records."""
+"""The base class through which cluster replication reads and writes one shared-memory table."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ class ReplicationAdapter:
         return self.table
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Return a batch of records and the next cursor, like `SharedHashTable.scan`."""
+        """Return about `limit` of the table's records, starting at `cursor`, and the cursor at
+        which to continue. See `SharedHashTable.scan`.
+        """
         return self.table.scan(cursor, limit)
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:

@@ -55,7 +55,10 @@ class AnycastRelay:
             self._push_to_worker(worker_index, INTERNAL_MESSAGE_LISTENER_ID, b"", message)
 
     def send(self, message: bytes) -> None:
-        """Relay a worker's message to a peer, or deliver it locally if that peer is unreachable."""
+        """Relay a SIP message from a local worker to the anycast node that it is addressed to, or
+        to all peers if it is a broadcast. If the addressed node is unreachable, a local worker
+        handles the message instead.
+        """
         if message[0] == ANYCAST_COPY_MESSAGE_TYPE:
             for cluster, link in reachable_links(self._clusters.values()):
                 cluster.outbox.send_frame(link, FrameKind.ANYCAST_DATAGRAM_COPY, 0, message[1:])

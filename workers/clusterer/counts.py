@@ -275,7 +275,8 @@ class ActiveCallCounter:
         self._counts_of_scan_in_progress: Counter[bytes] = Counter()
 
     def is_active_node_for_all_calls(self) -> bool | None:
-        """Return whether this node is the active node, by sharing tag, for every replicated call.
+        """Return whether this node is responsible for all replicated calls. A node is responsible
+        for a call if it is active for the call's sharing tag.
 
         True means that it is active for all calls, and False that it is active for none. None means
         that each call must be checked individually.

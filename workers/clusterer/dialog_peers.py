@@ -24,7 +24,9 @@ HEARTBEAT_CHECK_INTERVAL_MS: Final = 50
 
 
 class DialogPeerPublisher:
-    """Watches the peers that replicate dialogs, and publishes their state in shared memory."""
+    """Tracks whether the peer nodes' copies of the dialog table are in sync with this node's, and
+    writes the result to shared memory for the other processes.
+    """
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._process_context = topology.child

@@ -92,7 +92,10 @@ class GatewayChannelCounters:
         }
 
     def set_quota(self, name: bytes, quota: int) -> int:
-        """Set this node's quota for a gateway and return the number of channels in use."""
+        """Set how many concurrent calls this node may send to the gateway `name`. `quota` is this
+        node's share of the gateway's cluster-wide call limit. Return the number of channels (calls)
+        that this node is using.
+        """
         channels_elsewhere = QUOTA_ENCODING_BASE - min(quota, UNLIMITED_QUOTA)
         now = int(time.time())
         try:

@@ -115,7 +115,10 @@ class NodeHealthExchange:
             )
 
     def tick(self, now: int) -> int:
-        """Return the ID of the peer that should take over, or 0 if this node keeps serving."""
+        """Send the severity of this node's faults, if it has any, to its peers, and decide on a
+        failover. Return the ID of the healthier peer that should take over, or 0 if this node keeps
+        serving.
+        """
         settings = self._process_context.config.cluster
         cluster = self._clusters.get(settings.id)
         if cluster is None:

@@ -20,7 +20,9 @@ CLUSTERER_COLUMN_COUNT: Final = 10
 
 
 class ClusterNode(NamedTuple):
-    """One member of a cluster, which may be this node."""
+    """The definition of one cluster member, which may be this node. It comes from the configuration
+    or from a row of OpenSIPS' `clusterer` table.
+    """
 
     cluster_id: int
     node_id: int
@@ -61,7 +63,9 @@ def parse_node_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode]
 
 
 def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, PeerLink]]:
-    """Return one (cluster, link) pair for each reachable peer, across all clusters."""
+    """Return a (cluster, link) pair for each reachable peer node. The link is this node's
+    connection state for that peer. A peer that is in several clusters appears only once.
+    """
     link_by_peer = {
         peer: (cluster, link)
         for cluster in clusters

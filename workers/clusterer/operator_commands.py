@@ -1,4 +1,6 @@
-"""Control commands (`sipherd ctl`) that the clusterer executes and reports on its status page."""
+"""The `sipherd ctl` commands that run inside the clusterer process. Their results are returned in
+the status report that the clusterer writes to shared memory.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,10 @@ class ClusterCommandExecutor:
         }
 
     def on_message(self, message: bytes) -> None:
-        """Execute a control command, or pass any other message on to the anycast relay."""
+        """Handle a message that another local process has sent to the clusterer. An operator
+        command is executed. Any other message is passed to `AnycastRelay`, which forwards SIP
+        messages to other nodes.
+        """
         if message[:1] != bytes((InternalMessage.CLUSTER_COMMAND,)):
             self._topology.anycast_relay.send(message)
             return
@@ -108,7 +113,9 @@ class ClusterCommandExecutor:
             saved_state.write()
 
     def publish_command_result(self, command_id: int, failure: str = NO_FAILURE_TEXT) -> None:
-        """Publish a command's result: success, or the reason for its failure."""
+        """Add the result of an operator command to the clusterer's status report, where the control
+        process waits for it. `failure` is the error message, or empty on success.
+        """
         self.results[str(command_id)] = failure
         while len(self.results) > MAX_COMMAND_RESULTS:
             del self.results[next(iter(self.results))]

@@ -348,7 +348,9 @@ class ClustererProcess:
         self.next_tick_at = due_at
 
     def send_frames(self) -> None:
-        """Send the clusters' outgoing frames on the bus."""
+        """Send the replication and heartbeat messages (frames) that each cluster has queued to the
+        peer nodes.
+        """
         for cluster in self.clusters.values():
             for node, channel, frame in cluster.drain_outbox():
                 self.bus.send(node, channel, frame)

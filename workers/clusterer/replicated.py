@@ -33,7 +33,9 @@ SCAN_CURSOR_STRIDE_PER_TABLE: Final = 1 << 32
 
 
 class LocationAdapter(ReplicationAdapter):
-    """Replication adapter for the location table and other tables that store bindings."""
+    """Gives cluster replication access to the location table, or to another table whose records
+    have the same format (a list of bindings).
+    """
 
     def __init__(self, table: LocationTable, table_id: int = LOCATION) -> None:
         super().__init__(table_id, table, BindingsCodec())
@@ -46,7 +48,10 @@ class LocationAdapter(ReplicationAdapter):
         return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Write a location record merged from a peer into the table; return False on a conflict."""
+        """Store `body`, the result of merging a peer's location record with the local one, under
+        `key`. Return False if another process has changed the record since it was read;
+        `commit_stamp` identifies the version that was read.
+        """
         return commit_location_record(self.table, key, commit_stamp, body)
 
 
@@ -65,7 +70,9 @@ class RegistrationAdapter(LocationAdapter):
 
 
 class GatewayStateAdapter(ReplicationAdapter):
-    """Replication adapter for the gateway state table."""
+    """Gives cluster replication access to the table of gateway states, which holds operator
+    overrides and health check results. In a conflict, the last write wins.
+    """
 
     def __init__(self, table: DestinationHealthTable) -> None:
         super().__init__(GATEWAY_STATES, table, LastWriterWinsCodec())
@@ -91,7 +98,9 @@ class ScriptTableAdapter(ReplicationAdapter):
         self._counters = process_context.tables.process_table.counters(process_context.process_row)
 
     def table_for_key(self, key: bytes) -> ScriptRecordStore | None:
-        """Return the script table that stores a key, or None if only other nodes have it."""
+        """Return the policy's key-value table that a replicated key belongs to. The key starts with
+        the table's name. Return None if this node has no table of that name.
+        """
         return self._tables_by_name.get(key.partition(b"\0")[0])
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
@@ -112,8 +121,9 @@ class ScriptTableAdapter(ReplicationAdapter):
         return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, commit_stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Write a peer's record to a script table; return False on a write conflict. A flood ban
-        takes effect at once.
+        """Store a peer's record `body` in one of the policy's key-value tables. Return False if the
+        local record has changed since it was read, or if this node has no such table. If the record
+        is a ban of a source address, the ban takes effect at once.
         """
         table = self.table_for_key(key)
         is_committed = table is not None and commit_script(
@@ -128,7 +138,9 @@ class ScriptTableAdapter(ReplicationAdapter):
 
 
 def create_script_table_adapter(process_context: ChildProcessContext) -> ScriptTableAdapter | None:
-    """Return the adapter for the script tables, or None if there are none."""
+    """Create the object through which the cluster replicates the policy's key-value tables. Return
+    None if there are no such tables.
+    """
     return ScriptTableAdapter(process_context) if process_context.tables.script_tables else None
 
 
@@ -139,7 +151,9 @@ def _create_subscription_adapter(process_context: ChildProcessContext) -> Locati
 
 
 def create_dialog_adapter(process_context: ChildProcessContext) -> DialogAdapter | None:
-    """Return the adapter for dialogs, or None if dialogs are not tracked."""
+    """Create the object through which the cluster replicates the dialog table. Return None if
+    dialog tracking is disabled.
+    """
     table, profile_table = process_context.tables.dialogs, process_context.tables.profiles
     if table is None or profile_table is None:
         return None

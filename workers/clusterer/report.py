@@ -1,4 +1,6 @@
-"""Clusterer reporting: the status page for `sipherd ctl`, statistics and log messages."""
+"""Reports the cluster's state to operators: a status report in shared memory for `sipherd ctl`,
+statistics counters and log messages.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,9 @@ PEER_DISCOVERY_GRACE_MS: Final = 5_000  # time after startup for peers to be see
 
 
 class ClusterStatusReporter:
-    """Publishes the clusterer's state to the status page, the counters and the log."""
+    """Reports the cluster's state to operators. It writes a status report to shared memory for
+    `sipherd ctl`, updates the statistics and logs cluster events.
+    """
 
     def __init__(self, topology: ClusterTopology, command_results: dict[str, str]) -> None:
         self._topology = topology
@@ -71,7 +75,9 @@ class ClusterStatusReporter:
         self._last_warned_at: dict[tuple[object, ...], int] = {}
 
     def tick(self, now: int, wall: int) -> None:
-        """Update the counters, the log, the saved state and the status page."""
+        """Update the cluster statistics, log new cluster events, save the clusterer's state file
+        and write the status report that `sipherd ctl` reads.
+        """
         topology = self._topology
         self._update_counters(0, topology.bus.counters, STAT_ID_BY_BUS_COUNTER)
         for cluster_id, cluster in topology.clusters.items():

@@ -59,7 +59,9 @@ class ReplicatedTableStore:
 
     @property
     def change_ring_position(self) -> int:
-        """This store's read position in the change ring, the shared log of table writes."""
+        """The position up to which this cluster's replication has read the shared log of table
+        writes (the change ring).
+        """
         return self._change_reader.position
 
     @property
@@ -152,7 +154,10 @@ class ReplicatedTableStore:
     def merge_peer_record(
         self, table: int, key: bytes, body: bytes, cutoffs: ExpiryCutoffs
     ) -> bytes | None:
-        """Merge a peer's `body` into the local record; return the result, or None if unchanged."""
+        """Merge a record received from a peer (`body`) into the local record `key` of the table
+        with the ID `table`. `cutoffs` says which data counts as expired. Return the merged record,
+        or None if the local record is unchanged.
+        """
         adapter = self.adapters[table]
         records = adapter.table_for_key(key)
         if records is None:

@@ -27,7 +27,9 @@ from workers.settings.value_types import Endpoint
 
 
 class ClusterTopology:
-    """The nodes of all configured clusters, and this node's `Cluster` object for each."""
+    """The membership of this node's clusters. It holds the list of all nodes, and one `Cluster`
+    object, which runs the replication protocol, for each cluster that this node belongs to.
+    """
 
     def __init__(
         self,
@@ -57,7 +59,9 @@ class ClusterTopology:
         self.last_tick_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
-        """Apply a node list: create the clusters if needed and update their peers and the bus."""
+        """Replace the list of cluster nodes. Create any `Cluster` object that is still missing,
+        update each cluster's peers, and open or close the connections to those peers.
+        """
         self.nodes = nodes
         node_id = self.child.config.node.id
         urls: dict[int, Endpoint] = {}

@@ -73,7 +73,9 @@ TEMPLATE_BY_EVENT_KIND: Final = {
 
 
 class HistoryEventFormatter:
-    """A plain-text formatter for the values in an event description. Subclasses add markup."""
+    """Formats the names, addresses and SIP text that appear in the description of a history event.
+    This class produces plain text, and a subclass produces HTML.
+    """
 
     def format_text(self, text: bytes) -> str:
         """Format text from a SIP message, such as a reason phrase or User-Agent."""

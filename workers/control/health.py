@@ -84,7 +84,9 @@ class HealthCheckResult(NamedTuple):
 
 
 class HealthSources(NamedTuple):
-    """The shared memory areas that the health check reads."""
+    """The inputs of the health check, all in shared memory: process heartbeats, worker states, the
+    storage and cluster status reports, and recorded faults.
+    """
 
     process_table: ProcessTable
     worker_table: WorkerTable

@@ -53,7 +53,10 @@ class CertificateCache:
         self.tasks: set[asyncio.Task[None]] = set()
 
     def use_settings(self, settings: StirSettings) -> None:
-        """Apply the current settings; the cache is emptied if they change what is trusted."""
+        """Apply the current `[stir]` settings. Cached failures are discarded whenever the settings
+        are replaced. Valid certificates are discarded only if the trusted authorities, revocation
+        lists or repositories have changed.
+        """
         if settings is self._settings:
             return
         self._settings = settings

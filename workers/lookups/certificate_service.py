@@ -26,7 +26,9 @@ class CertificateService:
         )
 
     def get(self, url: str, waiter: CertificateCallback) -> None:
-        """Call `waiter` with the result for a certificate URL, now or later."""
+        """Get the STIR/SHAKEN certificate at `url` and pass the validation result to the callback
+        `waiter`. It is called at once if the result is cached, and otherwise after the download.
+        """
         self._cache.use_settings(self._process_context.config.stir)
         self._cache.get(url, waiter)
 

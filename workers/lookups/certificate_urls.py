@@ -36,7 +36,9 @@ class FetchError(Exception):
 
 
 class CertificateUrl(NamedTuple):
-    """A certificate URL that may be fetched."""
+    """The parsed URL of a STIR/SHAKEN certificate, which has passed the checks of
+    `parse_certificate_url`.
+    """
 
     scheme: str
     host: str  # an IPv6 address has no brackets

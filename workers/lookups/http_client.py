@@ -69,7 +69,9 @@ class HttpExchange:
         self.connection: HttpConnection | None = None
 
     def abort(self) -> None:
-        """Stop connecting, or close the connection."""
+        """Abort this HTTP request by cancelling its connection attempt or closing its
+        connection.
+        """
         if self.connect_task is not None:
             self.connect_task.cancel()
         if self.connection is not None:
@@ -92,7 +94,9 @@ class HttpConnection:
         asyncio.get_running_loop().add_reader(sock.fileno(), self.on_readable)
 
     def send(self, exchange: HttpExchange) -> None:
-        """Send a request."""
+        """Start sending the HTTP request of `exchange` on this connection. Bytes that the socket
+        does not accept at once are sent when it becomes writable.
+        """
         self.exchange, self.parser, exchange.connection = exchange, None, self
         self._write(exchange.request)
         if self.unsent_request_bytes:
@@ -255,7 +259,9 @@ class HttpClient:
             self.finish(exchange, 0, b"", TimeoutError())
 
     def connect(self, exchange: HttpExchange) -> None:
-        """Send a request on a new connection."""
+        """Start a background task that opens a new connection and sends the HTTP request `exchange`
+        on it.
+        """
         exchange.connection = None
         exchange.connect_task = asyncio.create_task(self._connect_and_send(exchange))
         self._connect_tasks.add(exchange.connect_task)
@@ -274,7 +280,9 @@ class HttpClient:
             HttpConnection(self, origin, sock).send(exchange)
 
     def keep_idle(self, connection: HttpConnection) -> None:
-        """Keep a connection for the next request to its server."""
+        """Put a connection into the pool for reuse by the next request to the same server. If the
+        pool is full, close the connection instead.
+        """
         if self._idle_connection_count >= MAX_IDLE_CONNECTIONS:
             connection.close()
             return

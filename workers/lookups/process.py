@@ -244,7 +244,10 @@ class HttpLookupService:
     def send_result(
         self, query: HttpLookupRequest, status: int, failure: int, body: bytes = b""
     ) -> None:
-        """Send a query's result to its worker, retrying for a while if the inbox is full."""
+        """Send the result of an HTTP request to the worker that asked for it. `status` is the HTTP
+        status, and `failure` is an error code if there was no usable response. If the worker's
+        inbox is full, delivery is retried for a while.
+        """
         if query.url == PUSH_SERVICE_PSEUDO_URL and not 200 <= status < 300:
             self._log_push_failure(query, status, FAILURE_TEXTS[failure])
         data = encode_http_result(query.lookup_id, status, failure, body)

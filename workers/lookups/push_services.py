@@ -100,8 +100,9 @@ class PushAuthToken:
 
 
 class PushServiceClient:
-    """Client for the push services that have keys configured; `base_url_by_provider` gives their
-    base URLs.
+    """Sends push notifications directly to Apple (APNs) and Google (FCM). A service can be used
+    only if its key is configured. `base_url_by_provider` maps each `pn-provider` value to the
+    service's URL.
     """
 
     def __init__(

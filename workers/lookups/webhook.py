@@ -122,7 +122,9 @@ class WebhookSender:
         return True
 
     def next_batch(self, outbox: EventOutbox) -> list[UndeliveredEvent]:
-        """Return the next batch of events, and count any that were overwritten as dropped."""
+        """Return the oldest undelivered events in `outbox`, as many as fit into one POST. Events
+        that were overwritten in the full outbox before delivery are logged and counted as dropped.
+        """
         events = outbox.pending_events(
             min(self.batch_size, self.process_context.config.webhook.batch)
         )

@@ -112,7 +112,9 @@ class NotifierProcess:
         return IDLE_SLEEP_MS
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Process the table changes and notify the affected watchers."""
+        """Read the latest changes to dialogs, subscriptions and registrations, and have NOTIFYs
+        sent to the BLF and presence subscribers that they affect.
+        """
         if not self._subscriptions.table.count:
             self._notifier = None
             self._publish_watchers_at_subscription_limit([])

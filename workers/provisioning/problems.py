@@ -52,12 +52,16 @@ def invalid_value_problem(path: FieldPath, reason: str) -> Problem:
 
 
 def conflict_problem(path: FieldPath, reason: str) -> Problem:
-    """Return a 409 for a value that does not fit the database's contents or columns."""
+    """Return an HTTP 409 error for a request value that conflicts with existing data or does not
+    fit its database column. `path` locates the field in the request body.
+    """
     return Problem(HTTPStatus.CONFLICT, errors=[(path, reason)])
 
 
 def from_validation_error(error: ValidationError) -> Problem:
-    """Convert pydantic's errors to a 422, leaving out the input, which may be a password."""
+    """Convert a pydantic validation error to an HTTP 422 error of the provisioning API. The invalid
+    values are left out, because they may be passwords.
+    """
     errors = [
         (
             item["loc"],

@@ -16,7 +16,9 @@ from workers.provisioning.user_stores import AliasStore, UserStore
 
 
 class PathParameter:
-    """One segment of a record's URL."""
+    """A variable segment in the URL path of a provisioning API record, with its type, description
+    and example for the OpenAPI document.
+    """
 
     def __init__(self, name: str, annotation: Any, description: str, example: str) -> None:
         self.name = name
@@ -27,7 +29,9 @@ class PathParameter:
 
 @dataclass(frozen=True)
 class Resource:
-    """A collection of records. A record's id is its path parameters, joined by "/"."""
+    """One kind of record in the provisioning API, such as users or gateways: its URL, request body
+    model and database access class. A record's id is its URL path parameters, joined by slashes.
+    """
 
     name: str  # the first segment of the URL
     singular_name: str
@@ -44,7 +48,9 @@ class Resource:
 
     @cached_property
     def batch_model(self) -> type[BaseModel]:
-        """The model of a PATCH body."""
+        """The pydantic model of a PATCH request body, which has a `put` list of records to write
+        and a `delete` list of ids.
+        """
         optional_list: Any = Field(default_factory=list, max_length=MAX_RECORDS_PER_BATCH_REQUEST)
         record, id_type = self.record_model, self.id_type
         return create_model(

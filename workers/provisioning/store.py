@@ -28,7 +28,9 @@ class Entry(NamedTuple, Generic[BodyT]):
 
 
 class Page(NamedTuple):
-    """One page of a list, and the `after` parameter for the next page if there is one."""
+    """One page of the records returned by a list request. `next` is the `after` parameter that
+    fetches the next page, or None on the last page.
+    """
 
     items: list[RecordJson]
     next: str | None
@@ -45,7 +47,8 @@ class Changes:
 
 
 class Store(ABC, Generic[BodyT]):
-    """Reads and writes one kind of record within one transaction.
+    """Base class that reads and writes one kind of provisioning API record, such as users, within
+    one database transaction.
 
     The methods raise `Problem` to reject a request, which rolls the transaction back.
     """
@@ -59,7 +62,9 @@ class Store(ABC, Generic[BodyT]):
 
     @staticmethod
     def canonical_id(record_id: str, config: Config) -> str:
-        """Return the spelling under which a record is stored. Raise ValueError if invalid."""
+        """Return a record id in the normalized form in which it is stored, such as a domain in
+        lower case. Raise ValueError if the id is invalid.
+        """
         return record_id
 
     @abstractmethod
@@ -76,4 +81,6 @@ class Store(ABC, Generic[BodyT]):
 
     @abstractmethod
     def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete a record. Return False if it does not exist."""
+        """Delete a record, and return False if it does not exist. `path` is the id's position in a
+        batch request, for error messages.
+        """

@@ -55,7 +55,9 @@ Row = dict[str, Any]
 
 
 class TableStore(Store[BodyT]):
-    """Base class for tables in which a record consists of one or more rows."""
+    """Base class for provisioning API access to a table that is read as a whole, such as `domain`
+    or `dr_rules`. One API record may consist of several rows.
+    """
 
     primary_key_column: ClassVar[str] = "id"
     # a column that Kamailio's table of this name lacks
@@ -143,7 +145,9 @@ class TableStore(Store[BodyT]):
         return created_count
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete a record's rows; return False if it does not exist."""
+        """Delete the database rows of an API record, and return False if the record does not exist.
+        `path` is the id's position in a batch request, for error messages.
+        """
         exists = record_id in self._rows_by_record_id
         self._delete_rows(self.pop_record_rows(record_id))
         self.changes.table = self.table_name
@@ -216,7 +220,9 @@ class DomainStore(TableStore[Domain]):
         }
 
     def record_to_rows(self, entry: Entry[Domain]) -> list[Row]:
-        """Return the row for a domain."""
+        """Convert a domain from the API to its `domain` table row, returned as a one-element
+        list.
+        """
         body = entry.body
         subdomains = int(body.accept_subdomain)
         return [{"domain": entry.id, "attrs": body.attrs, "accept_subdomain": subdomains}]
@@ -302,7 +308,9 @@ class GatewayStore(TableStore[Gateway]):
         }
 
     def record_to_rows(self, entry: Entry[Gateway]) -> list[Row]:
-        """Return the row for a gateway."""
+        """Convert a gateway from the API to its `dr_gateways` row, returned as a one-element
+        list.
+        """
         body = entry.body
         if len(body.address) > MAX_URI_CHARS:
             raise invalid_value_problem(

@@ -64,7 +64,9 @@ class TerminalProgressLine:
 
 
 class UserImport:
-    """The users of one CSV file. The constructor validates all rows or raises SipherdError."""
+    """An import of SIP users from a CSV file. The constructor parses and validates all rows, and
+    raises SipherdError if any is invalid. `write` then stores the users in a database.
+    """
 
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
         self._config, self._progress = config, TerminalProgressLine()

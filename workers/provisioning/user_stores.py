@@ -85,12 +85,14 @@ class UserStore(Store[User]):
         return None if row is None else self._render(row)
 
     def page(self, after: str, limit: int) -> Page:
-        """Return users, sorted by username and domain."""
+        """Return up to `limit` users that follow the id `after`, sorted by username and domain."""
         key = _subscriber_columns.username, _subscriber_columns.domain
         return _read_page(self, SELECT_SUBSCRIBERS, key, self._render, after, limit)
 
     def put(self, entries: Sequence[Entry[User]]) -> int:
-        """Add users or change their credentials."""
+        """Create the given users, or change the credentials of existing ones. Return how many were
+        created.
+        """
         users = [self._build_user_write(entry) for entry in entries]
         try:
             outcomes = subscribers.write_users(
@@ -103,7 +105,9 @@ class UserStore(Store[User]):
         return outcomes.count(WriteOutcome.ADDED)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete a user with its aliases."""
+        """Delete the user with the id `record_id`, and that user's aliases. Return False if the
+        user does not exist.
+        """
         user = _split_user_id(record_id)
         aliases = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
@@ -152,22 +156,26 @@ class AliasStore(Store[Alias]):
     canonical_id = staticmethod(_canonical_user)
 
     def get(self, record_id: str) -> RecordJson | None:
-        """Return an alias."""
+        """Return the API record of the alias with the id `record_id`, or None if it does not
+        exist.
+        """
         name, _ = _split_user_id(record_id)
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
         return self._render(rows[0]) if rows else None
 
     def page(self, after: str, limit: int) -> Page:
-        """Return aliases, sorted by name and domain."""
+        """Return up to `limit` aliases that follow the id `after`, sorted by name and domain."""
         key = _alias_columns.alias_username, _alias_columns.alias_domain
         return _read_page(self, select(schema.dbaliases), key, self._render, after, limit)
 
     def put(self, entries: Sequence[Entry[Alias]]) -> int:
-        """Add aliases or point them to other users."""
+        """Create the given aliases, or point existing ones to other users. Return how many were
+        created.
+        """
         return sum(self._put_one(entry) for entry in entries)
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
-        """Delete an alias."""
+        """Delete the alias with the id `record_id`. Return False if it does not exist."""
         self.changes.changed_users_and_aliases.add(_split_user_id(record_id))
         if self.get(record_id) is None:
             return False

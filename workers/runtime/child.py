@@ -49,7 +49,10 @@ class ExitCode(enum.IntEnum):
 
 
 class ChildProcessContext:
-    """Context passed to a child process's `run(child) -> int`; created after the fork."""
+    """Everything that a child process gets from the supervisor: the configuration, shared tables,
+    sockets and log. The process also sends its heartbeats through it. It is created after the fork
+    and passed to the process's `run` function.
+    """
 
     __slots__ = (
         "_config_reload_applier",
@@ -179,7 +182,9 @@ class ChildProcessContext:
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
-    """Definition of one child process role: entry point, count and shutdown timing."""
+    """Describes one kind of child process for the supervisor: the function that it runs, how many
+    instances to start, and how long each may take to shut down.
+    """
 
     role: str
     # or the name of a module with a `run` function

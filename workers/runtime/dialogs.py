@@ -1,4 +1,6 @@
-"""Set-up of dialog tracking in a process, from the configuration."""
+"""Builds a process's dialog tracker, subscription store and their settings from the
+configuration.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +72,10 @@ def build_dialog_rules(
     replicated: bool = False,
     anycast: bool = False,
 ) -> DialogTrackingSettings:
-    """Build `DialogTrackingSettings` from the dialog settings, the node ID and Timer C."""
+    """Convert the `[dialog]` settings to the `DialogTrackingSettings` that the dialog tracker uses.
+    `node` is this node's ID and `timer_c` is Timer C in seconds. `replicated` says whether the
+    cluster replicates dialogs, and `anycast` whether its nodes share an anycast address.
+    """
     return DialogTrackingSettings(
         node=node,
         tracks_all_calls=settings.automatic,

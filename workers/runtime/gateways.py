@@ -190,7 +190,9 @@ def carrier_account_settings(entry: GatewayEntry) -> dict[str, Any]:
 
 
 def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayEntry:
-    """Build a `GatewayEntry` from a gateway defined in the configuration file."""
+    """Convert the settings `member` of the gateway `name` in a `[gateways]` section to a
+    `GatewayEntry`, the gateway definition used at run time.
+    """
     user, uri = member.username, parse_uri(member.uri.encode())
     default_aor = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else default_aor)
@@ -227,7 +229,9 @@ def _aor_domain_uri(aor: str) -> str:
 
 
 def unique_gateway_entries(gateway_sets: GatewaySetsByName) -> Iterator[GatewayEntry]:
-    """Yield each gateway of all sets once."""
+    """Yield every gateway in `gateway_sets`. A gateway that belongs to several sets is yielded only
+    once.
+    """
     seen = set()
     for group in gateway_sets.values():
         for entry in group.members:
@@ -241,7 +245,10 @@ def build_gateways(
     table: GatewayTable,
     random_float: Callable[[], float] = random.random,
 ) -> Gateways:
-    """Build the `Gateways` object that a worker's policy routes requests to."""
+    """Build the `Gateways` object through which a worker's policy routes requests to gateway sets.
+    `source` provides the definitions, `table` holds the gateways' shared state, and `random_float`
+    supplies random numbers for gateway selection.
+    """
     from proxy.features.gateways.failover import (
         Gateways,  # imports all of routing, which only workers load
     )
@@ -397,7 +404,10 @@ def find_outdated_enable_overrides(
 def set_enabled_override(
     entry: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
 ) -> None:
-    """Store an operator's enable/disable override for a gateway, cluster-wide."""
+    """Store an operator's command to enable or disable a gateway on all nodes. It overrides the
+    `enabled` value in the gateway's definition. If the two agree, any stored override is removed
+    instead.
+    """
     if enabled == entry.enabled:
         state_store.remove_state(RECORD_KIND_ADMIN_STATE, entry.name.encode(), now_ms)
     else:

@@ -53,7 +53,10 @@ class Impairment(NamedTuple):
 def list_impairments(
     storage_status: Mapping[str, Any], conditions: NamedSharedIntegers | None
 ) -> tuple[Impairment, ...]:
-    """Return the faults that currently impair this node's service, the most severe first."""
+    """Return the faults that currently impair this node's service, the most severe first. Database
+    faults come from `storage_status`, the storage process's report. A CDR file error comes from the
+    shared values in `conditions`.
+    """
     reasons = dict(storage_status.get(IMPAIRMENTS_STATUS_KEY, {}))
     if conditions is not None and (errno := read_health_value(conditions, CDR_FILE_ERRNO_KEY)):
         reasons["cdr_file"] = f"the CDR file cannot be written: {os.strerror(errno)}"

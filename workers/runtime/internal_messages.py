@@ -99,7 +99,9 @@ def _push_message(
 
 
 def count_lost_message(process_context: ChildProcessContext) -> None:
-    """Count a message that its recipient's inbox did not accept; the timekeeper logs the count."""
+    """Count an inter-process message that was dropped because its recipient's inbox was full. The
+    timekeeper process logs this counter.
+    """
     process_context.tables.process_table.counters(process_context.process_row).add(INBOX_FULL, 1)
 
 

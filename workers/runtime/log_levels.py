@@ -22,7 +22,9 @@ _UNSIGNED_LOG_LEVEL_BIAS: Final = 8  # levels are stored as unsigned bytes
 
 
 class SharedLogLevels:
-    """The log level of every process."""
+    """The current log level of each process, kept in shared memory so that it can be changed at run
+    time. There is one byte per row of the process table.
+    """
 
     def __init__(self, level: str = "info", fd: int | None = None) -> None:
         self.fd = create_memfd(MAX_PROCESS_TABLE_ROWS) if fd is None else os.dup(fd)

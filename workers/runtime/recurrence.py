@@ -73,8 +73,8 @@ _DATETIME_PATTERN: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
 class TimerecSource(Protocol):
-    """Interface to the current snapshot of the routing rules and their time conditions
-    (`timerec`).
+    """The interface of an object that provides the routing rules loaded from the database, together
+    with their time conditions (the `timerec` column of `dr_rules`).
     """
 
     snapshot: RouteTable | None

@@ -13,7 +13,9 @@ RELOAD_STATE_FILE: Final = "reloads.state"
 
 
 class ReloadOutcome(NamedTuple):
-    """Counts of started and finished reloads, and the result of the last one."""
+    """The result of the last configuration reload, and the numbers of reloads started and finished
+    so far. `sipherd reload` reads it from shared memory.
+    """
 
     begun: int = 0
     ended: int = 0

@@ -165,7 +165,9 @@ class StorageClient:
         self.enqueue_query(message, pending)
 
     def enqueue_query(self, message: bytes, pending: Pending) -> None:
-        """Put a query into the storage mailbox; retry shortly if it is full."""
+        """Send the encoded query `message` to the storage process. If that process's queue is full,
+        start a timer to try again. `pending` is the future that awaits the result.
+        """
         wake_fd = self.process_context.change_reader_eventfds[STORAGE_CHANGE_READER]
         if not push_and_wake(self.process_context.tables.storage_queries, wake_fd, message):
             retry_timer = StorageQueryRetryTimer(self, message, pending)
@@ -174,7 +176,9 @@ class StorageClient:
             )
 
     def on_result_part(self, data: bytes) -> None:
-        """Handle one part of a query result, and finish the query on the last part."""
+        """Handle one message of a database query's result, which may span several messages. After
+        the last one, complete the query's future with all rows.
+        """
         try:
             query_id, status, has_more, rows = decode_result_part(data)
         except ValueError:

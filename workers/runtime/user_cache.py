@@ -37,7 +37,9 @@ REMOVED_USER_NEGATIVE_CACHE_S: Final = 90
 
 
 class CredentialInvalidation(NamedTuple):
-    """A request to other nodes to drop the cached credentials of a user, or of all users ("")."""
+    """A request that other nodes drop a user's cached credentials. An empty `user` means all
+    users.
+    """
 
     user: str
     realm: str
@@ -83,7 +85,10 @@ def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCach
 def invalidate_peer_credentials(
     process_context: ChildProcessContext, user: str, realm: str, is_removed: bool, table: str = ""
 ) -> bool:
-    """Tell all peers to drop cached credentials; return False if the clusterer is overloaded."""
+    """Tell all other nodes to drop the cached credentials of `user` in `realm`. `is_removed` says
+    that the user was deleted. If `table` is given, the nodes reload that table instead. Return
+    False if the clusterer process's inbox is full.
+    """
     if process_context.clusterer_mailbox is None:
         return True
     body = orjson.dumps(tuple(CredentialInvalidation(user, realm, is_removed, wall_ms(), table)))

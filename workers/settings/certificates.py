@@ -298,7 +298,9 @@ def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.S
 
 
 class TlsContexts:
-    """The tested server and client SSL contexts built from the `[tls]` section."""
+    """The server and client SSL contexts built from the `[tls]` section. Each certificate is first
+    tested with an in-memory handshake.
+    """
 
     def __init__(self, settings: TlsSettings) -> None:
         pairs = [

@@ -29,7 +29,9 @@ SCRIPT_TABLES_DATA_NAME: Final = "tables"
 
 
 class ReplicationConfig(Protocol):
-    """The configuration sections that determine what is replicated by default."""
+    """The part of `Config` that decides which kinds of data a cluster replicates if `[cluster]
+    contents` is omitted. It is an interface that `Config` satisfies.
+    """
 
     @property
     def dialog(self) -> DialogSettings:
@@ -41,7 +43,7 @@ class ReplicationConfig(Protocol):
 
     @property
     def push(self) -> PushSettings:
-        """The `[push]` section, which makes calls wait for push notifications."""
+        """The `[push]` section, which configures push notifications for mobile apps."""
 
     @property
     def tables(self) -> Mapping[str, object]:

@@ -7,7 +7,9 @@ from importlib.util import find_spec
 
 
 def missing_packages_hint(extra: str, **packages: str) -> str:
-    """Return an installation hint for the missing packages, or "" if all are installed.
+    """Return a message that tells the operator how to install missing optional packages with pip,
+    or an empty string if all are installed. `extra` is the name of the pip extra that provides
+    them.
 
     `packages` maps import names to PyPI names.
     """

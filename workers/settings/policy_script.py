@@ -239,7 +239,9 @@ def _undecorated_handler_error(path: Path, name: str, function: Any) -> ConfigEr
 def _script_with_named_handlers(
     path: Path, namespace: dict[str, object], used_names: frozenset[str]
 ) -> RoutingScript:
-    """Return a script in the original policy API, whose handlers are found by function name."""
+    """Build the `RoutingScript` for a policy that uses no decorators, and whose handlers are
+    therefore found by function name, such as `on_request`.
+    """
     handler = namespace.get("on_request")
     if not inspect.iscoroutinefunction(handler):
         raise ConfigError(

@@ -75,7 +75,9 @@ def build_registrar_rules(process_context: ChildProcessContext) -> RegistrarRule
 
 
 def registrar_options(config: Config) -> dict[str, Any]:
-    """Return the `RegistrarRules` arguments that depend only on the configuration."""
+    """Return the keyword arguments for `RegistrarRules` that can be derived from the configuration
+    alone: the `[registrar]` settings, the node ID, and the push and replication options.
+    """
     return {
         **dict(config.registrar),
         "use_domain": config.distinguishes_domains,

@@ -32,7 +32,9 @@ def build_emergency_matcher(config: Config) -> EmergencyMatcher:
 
 
 def build_rate_limiter(config: Config, pipes: RateLimitTable, counters: Counters) -> Ratelimit:
-    """Build the rate limiter from the shared pipes and the `[ratelimit]` settings."""
+    """Build the object that enforces the `[ratelimit]` limits for the policy. `pipes` is the
+    shared-memory table that counts the requests for each named limit.
+    """
     settings = config.ratelimit
     pipe_configs = {
         pipe.name: RateLimitPipeConfig(
@@ -46,7 +48,9 @@ def build_rate_limiter(config: Config, pipes: RateLimitTable, counters: Counters
 def build_script_tables(
     config: Config, files: Mapping[str, ScriptRecordStore], worker: WorkerContext
 ) -> dict[str, ScriptTable]:
-    """Build the policy's key-value tables, by name."""
+    """Build the key-value table objects that the policy uses, one for each `[tables.NAME]` section,
+    and return them by name. `files` holds the shared memory of each table.
+    """
     table_context = ScriptTableContext(
         config.node.id, worker.version_clock, lambda: worker.wall_ms, worker.counters
     )
@@ -57,7 +61,9 @@ def build_script_tables(
 
 
 def build_auth_rules(config: Config, host: bytes) -> AuthenticationRules:
-    """Build the digest authentication rules. `host` is the realm if there are no domains."""
+    """Convert the `[auth]` settings to `AuthenticationRules` for digest authentication. `host` is
+    the default realm if `[node] domains` is empty.
+    """
     domains, settings = config.node.domains, config.auth
     algorithm_ids = {name.decode(): number for number, name in DIGEST_NAMES.items()}
     return AuthenticationRules(

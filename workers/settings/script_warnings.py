@@ -103,7 +103,10 @@ def _check_match_statement(analysis: ScriptAnalysis, node: ast.Match) -> Iterato
 
 
 def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
-    """Return an expression's static value, or those of its elements if it is a collection."""
+    """Return the values that the linter can determine for an expression without running it. The
+    list has one value per element for a collection that cannot change, and otherwise just the
+    expression's own value.
+    """
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
         return [analysis.static_value(element) for element in node.elts]
     value = analysis.static_value(node)

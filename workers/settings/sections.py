@@ -41,7 +41,9 @@ AnySection = TypeVar("AnySection", bound=Section)
 
 
 class _LazyValidation:
-    """Validates a section separately, so its slow schema is built only if the file uses it."""
+    """A pydantic annotation that postpones building a section's schema, which is slow, until a
+    configuration file actually contains that section.
+    """
 
     def __get_pydantic_core_schema__(
         self, section: type[Section], handler: GetCoreSchemaHandler

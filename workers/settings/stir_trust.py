@@ -39,12 +39,16 @@ class _CertificateRejected(Exception):
 
 
 def failed_certificate_result(status: int, detail: str, now: float) -> CertificateResult:
-    """Return the result for a certificate that cannot be fetched or used."""
+    """Return the `CertificateResult` for a STIR/SHAKEN certificate that cannot be fetched or used.
+    It expires after `FAILED_CERTIFICATE_CACHE_S` seconds, so that the download is tried again.
+    """
     return CertificateResult(status, now + FAILED_CERTIFICATE_CACHE_S, detail)
 
 
 class TrustStore:
-    """The trusted authorities and the revoked certificates of one configuration."""
+    """Validates STIR/SHAKEN signer certificates against the certificate authorities and revocation
+    lists in the `[stir]` settings.
+    """
 
     def __init__(self, settings: StirSettings) -> None:
         contents = settings.file_contents

@@ -242,7 +242,9 @@ class Database(MonitoredDatabase):
         )
 
     def set_query_limits(self, connection: Connection, seconds: float, rows: int) -> None:
-        """Make the database limit the run time of queries and, on MySQL, the rows returned."""
+        """Make the database abort queries on `connection` that run longer than `seconds`. On MySQL,
+        `rows` also limits how many rows a query returns.
+        """
         deadline = time.monotonic() + seconds
         if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection

@@ -102,7 +102,9 @@ _SQLITE_SCHEMA_ERROR_PATTERN: Final = re.compile(
 
 
 def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
-    """Classify an SQLAlchemy exception."""
+    """Return the `DatabaseErrorKind` of an SQLAlchemy exception, such as an outage, a conflict, a
+    timeout or a bad statement. The kind decides whether the operation is retried.
+    """
     if not isinstance(error, DBAPIError):
         return (
             DatabaseErrorKind.UNAVAILABLE

@@ -93,7 +93,9 @@ class GatewayRowParser:
 
     @property
     def time_recurrences(self) -> list[str]:
-        """The distinct time recurrences (`timerec`), in the order of their indexes."""
+        """The distinct time conditions (`timerec` values) of the parsed routing rules. A rule
+        refers to its condition by its index in this list.
+        """
         return list(self._timerec_indexes)
 
     def parse_gateway_sets(

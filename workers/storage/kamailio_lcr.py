@@ -97,7 +97,9 @@ def _gateway_name(gateway_id: int) -> str:
 
 
 def _convert_gateway(row: Row, now: int) -> Row:
-    """Convert an `lcr_gw` row. A gateway that is defunct at the Unix time `now` is disabled."""
+    """Convert a row of Kamailio's `lcr_gw` table to a `dr_gateways` row. The gateway is disabled if
+    Kamailio has marked it as defunct (out of service) until after the Unix time `now`.
+    """
     host = read_text_column(row, "ip_addr") or read_text_column(row, "hostname")
     if ":" in host and not host.startswith("["):
         host = f"[{host}]"

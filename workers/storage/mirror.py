@@ -195,7 +195,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         }
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
-        """Handle a table with the wrong schema and return the exception to raise."""
+        """Handle an error that shows a missing SQL table or column: take the database out of use,
+        and return the `DatabaseUnavailable` exception that the caller must raise.
+        """
         self.database.mark_unusable(str(error))
         return DatabaseUnavailable(str(error))
 
@@ -258,7 +260,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             self._remember_written_rows(batch)
 
     def on_write_rejected(self, key: bytes, batch: WriteBatch, error: SqlStatementRejected) -> None:
-        """Log and count a row of the record `key` that the database has rejected."""
+        """Log and count a write that the database has rejected. `key` identifies the in-memory
+        record, and `batch` holds the rejected row changes.
+        """
         self.report_bad_record("row refused", key, error)
 
     def build_write_batch(self, keys: list[bytes]) -> WriteBatch:

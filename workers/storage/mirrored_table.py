@@ -69,18 +69,24 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         raise NotImplementedError
 
     def poll_remote_changes(self) -> None:
-        """Apply the changes that other nodes have made since the last poll."""
+        """Hook in which a subclass loads into memory the changes that other nodes have written to
+        the database since the last call. The base class does nothing.
+        """
 
     def start_rescan(self) -> None:
         """Start an incremental rescan of the database after an outage."""
 
     def on_reload(self) -> None:
-        """Apply the settings of a reloaded configuration."""
+        """Hook that is called after a configuration reload, so that a subclass can apply new
+        settings. The base class does nothing.
+        """
 
     # -- Pending changes -------------------------------------------------------------------------
 
     def queue_changed_keys(self, keys: Iterable[bytes]) -> None:
-        """Queue changed records for writing."""
+        """Queue the in-memory records with these keys to be written to the database by the next
+        `flush`.
+        """
         self.keys_to_write.update(dict.fromkeys(keys))
         if (
             len(self.keys_to_write)
@@ -128,7 +134,9 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
             yield [key for key, _ in records]
 
     def report_bad_record(self, event: str, key: bytes, reason: Exception) -> None:
-        """Count and log a record that cannot be written or loaded."""
+        """Count and log a record that cannot be written to the database or loaded from it. `event`
+        is the log message, and `key` identifies the record.
+        """
         self.counters.add(ids.STORAGE_ROWS_REFUSED)
         self.process_context.log.error(event, table=self.table_name, key=key, error=reason)
 
@@ -143,7 +151,9 @@ class MirroredTable(Generic[DatabaseRecordStateT]):
         self.db_state_by_key, self.keys_to_write, self.database_rescan_iterator = {}, {}, iter(())
 
     def enter_standby(self) -> None:
-        """Put this database on standby because another one now receives the writes."""
+        """Stop tracking this database's copy of the table, because another database now receives
+        the writes. Pending writes and the cached knowledge of its rows are discarded.
+        """
         self.discard_cached_database_state()
 
     def set_last_fully_written_at(self, unix_time: int) -> None:

@@ -132,7 +132,9 @@ class VirtualIpTakeoverWatcher:
 
 
 class StorageProcess:
-    """The main loop of the storage process and its periodic tasks."""
+    """The process that does the database work for all others. It runs the workers' queries, and
+    writes changed registrations, dialogs and CDRs to the databases.
+    """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         settings = process_context.config.storage

@@ -232,7 +232,9 @@ class ProvisionedTable:
         return rows_by_record_id
 
     def record_checksum(self, rows: Sequence[ProvisionedRow]) -> int:
-        """Return the checksum of a record's rows, or 0 if it has none."""
+        """Return one checksum over all database rows of a provisioned record, such as a user. Nodes
+        compare these checksums to find differences. The result is 0 if there are no rows.
+        """
         total = 0
         for row in rows:
             total = combine_checksums(total, row_checksum(self.columns, row.values))
@@ -244,7 +246,10 @@ class ProvisionedTable:
         columns: Sequence[str],
         records: Sequence[tuple[Sequence[ProvisionedRow], Sequence[Sequence[Any]]]],
     ) -> None:
-        """Replace local rows with a peer's rows, ignoring columns that this table lacks."""
+        """Overwrite records in the local database with a peer's version of them. `records` holds a
+        (local rows, peer's rows) pair for each. `columns` names the columns of the peer's rows;
+        those that the local table lacks are ignored.
+        """
         common_columns = [
             (index, name) for index, name in enumerate(columns) if name in self.columns
         ]

@@ -199,7 +199,9 @@ class ProvisioningSyncThread:
         )
 
     def _pause(self, seconds: float) -> None:
-        """Pause without using the database, discarding messages, which peers will resend."""
+        """Suspend the replication thread for `seconds`. Messages that peers send meanwhile are
+        discarded, because the peers will resend them.
+        """
         deadline = time.monotonic() + seconds
         while (remaining_s := deadline - time.monotonic()) > 0:
             with suppress(queue.Empty):

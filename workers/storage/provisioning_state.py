@@ -92,7 +92,9 @@ class ProvisioningSyncState:
     # -- Replication state -------------------------------------------------------------------------
 
     def load_replication_state(self, now_ms: int) -> None:
-        """Load the stored replication state from the database."""
+        """Load the version and checksums of every provisioned record from the database's
+        replication state table. That table is created if it is missing.
+        """
         self.writable_database.run_in_transaction(
             lambda connection: _prepare_state_table(connection, now_ms)
         )

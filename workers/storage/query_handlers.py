@@ -186,7 +186,9 @@ QUERIES_ON_OPTIONAL_TABLES: Final = {QueryKind.DIALPLAN, QueryKind.HASHES}
 
 
 class StorageQueryHandler:
-    """Runs the workers' built-in queries on the databases and sends back the results."""
+    """Runs sipherd's predefined SQL queries, such as subscriber, alias and domain lookups, on
+    behalf of the workers, and sends them the results.
+    """
 
     def __init__(self, process_context: ChildProcessContext, database_set: DatabaseSet) -> None:
         self.process_context = process_context
@@ -196,7 +198,9 @@ class StorageQueryHandler:
         self.schema_errors: set[int] = set()  # query types that have hit a missing table or column
 
     def handle_query(self, storage_query: StorageQuery) -> None:
-        """Run one built-in query and send its result to the worker."""
+        """Run one of sipherd's predefined SQL queries, such as a subscriber lookup, and send the
+        result to the worker that asked for it.
+        """
         min_fields, query = BUILTIN_QUERIES[storage_query.kind]
         if (
             0 < len(storage_query.fields) < max(min_fields, 2)
@@ -277,7 +281,9 @@ class StorageQueryHandler:
 
 
 def encode_result_messages(query_id: int, status: int, rows: list[FieldValues]) -> Iterator[bytes]:
-    """Yield the encoded messages of a query result."""
+    """Encode a query's result as inter-process messages for a worker, and yield them. Each holds at
+    most `ROWS_PER_RESULT_MESSAGE` rows.
+    """
     for start in range(0, max(len(rows), 1), ROWS_PER_RESULT_MESSAGE):
         chunk = rows[start : start + ROWS_PER_RESULT_MESSAGE]
         yield encode_result_part(

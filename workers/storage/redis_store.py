@@ -69,7 +69,9 @@ class Store(KeyValueLocationStore):
         self._compare_and_set_script: Any = None
 
     def connect(self) -> str:
-        """Connect to the server and return its run_id."""
+        """Connect to Redis and return its `run_id`, which changes whenever that server restarts.
+        Raise ConnectionError if the server is a replica.
+        """
         self._client = open_redis_client(self.url)
         self._compare_and_set_script = self._client.register_script(COMPARE_AND_SET_SCRIPT)
         return _master_run_id(self._client)

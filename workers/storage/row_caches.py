@@ -35,7 +35,9 @@ ChangedKeysByTable = Mapping[str, list[list[str]]]
 
 
 class RowCacheInvalidator:
-    """Refreshes this node's caches of provisioned tables after their rows change."""
+    """Reloads or invalidates this node's cached users, domains, addresses, dialplan and gateways
+    after their database rows have changed.
+    """
 
     def __init__(
         self, process_context: ChildProcessContext, gateway_loader: GatewayTableLoader

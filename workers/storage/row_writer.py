@@ -19,7 +19,9 @@ RowT = TypeVar("RowT")
 
 
 class BulkRowUpserter:
-    """A precompiled bulk upsert for one table in one SQL dialect."""
+    """Inserts or updates many rows of one SQL table at once. A stored row with a newer version is
+    left alone. The statement is compiled only once, for the given SQL dialect.
+    """
 
     def __init__(self, rows: statements.VersionColumn, dialect: Dialect) -> None:
         self._sql, names = _compile_positional(

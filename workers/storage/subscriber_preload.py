@@ -56,7 +56,9 @@ class SubscriberPreloader:
         self.last_row_id = -1  # id of the last row read; -1 if no preload is running
 
     def count_lookups(self, user_count: int, now: float) -> None:
-        """Count individual subscriber lookups, and start a preload if there is a burst."""
+        """Record that `user_count` subscribers were looked up individually in the database. After
+        many such lookups in a short time, start loading all subscribers into the cache.
+        """
         if now >= self.lookup_count_window_started_at + LOOKUP_COUNT_WINDOW_S:
             self.lookup_count_window_started_at, self.lookup_count = now, 0
         self.lookup_count += user_count

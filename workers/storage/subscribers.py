@@ -57,7 +57,9 @@ class UserWrite(NamedTuple):
 
 
 class WriteOutcome(enum.Enum):
-    """The result of writing one user."""
+    """Whether writing a user to the `subscriber` table added a row, changed it or left it
+    unchanged.
+    """
 
     ADDED = "added"
     CHANGED = "changed"

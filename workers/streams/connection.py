@@ -41,7 +41,9 @@ class ConnectionCallbacks:
 
 
 class StreamConnection(TimerOwner):
-    """A TCP, TLS or WebSocket connection; `source` is the peer's address with the flow ID."""
+    """One TCP, TLS or WebSocket connection, with its handshake state and buffers. `source` is the
+    peer's address, which includes the flow ID that identifies this connection to the workers.
+    """
 
     def __init__(
         self,
@@ -160,7 +162,9 @@ class StreamConnection(TimerOwner):
         self.queue_bytes(message)
 
     def queue_bytes(self, data: bytes) -> None:
-        """Append raw bytes to the output of this loop iteration."""
+        """Queue bytes, without WebSocket framing, to be written to this connection at the end of
+        the current event loop iteration.
+        """
         if not self.output:
             self.output = data
         elif self.further_output_chunks is None:

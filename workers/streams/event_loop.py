@@ -77,7 +77,10 @@ HANDSHAKE_TIMEOUT_S: Final = 10.0  # handshake timeout
 
 
 class StreamLoop(OpenConnections):
-    """The event loop of one streams process."""
+    """The event loop of a process that owns TCP, TLS and WebSocket connections. It accepts
+    connections, passes received SIP messages to the workers, and writes the workers' messages to
+    the sockets.
+    """
 
     def __init__(
         self,

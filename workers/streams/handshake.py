@@ -41,13 +41,17 @@ class ConnectionHandshaker:
     def start_inbound_handshake(
         self, connection: StreamConnection, listener: StreamListener
     ) -> int:
-        """Start the handshake of an inbound connection and return its first state."""
+        """Start the handshakes of a newly accepted connection, and return its initial `STATE_*`
+        value. A connection from a trusted load balancer first waits for the PROXY protocol header.
+        """
         if connection.source_key in self.trusted_proxies:
             return STATE_AWAITING_PROXY_HEADER
         return self._start_tls_if_required(connection)
 
     def start_outbound_handshake(self, connection: StreamConnection) -> int:
-        """Start TLS if needed once an outbound connection is established; return its state."""
+        """Start the TLS handshake of a newly established outbound connection, if its transport is
+        secure. Return the connection's new state, `STATE_TLS_HANDSHAKE` or `STATE_OPEN`.
+        """
         if not TRANSPORT_SPECS[connection.source.transport].is_secure:
             return STATE_OPEN
         assert self.certificates is not None

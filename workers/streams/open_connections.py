@@ -1,4 +1,4 @@
-"""The registry of a streams process's connections: opening, lookup and closing."""
+"""Opens, looks up and closes the TCP, TLS and WebSocket connections of one process."""
 
 from __future__ import annotations
 
@@ -61,7 +61,10 @@ EPOLL_READ_WRITE_MASK: Final = select.EPOLLIN | select.EPOLLOUT
 
 
 class OpenConnections(ConnectionCallbacks):
-    """The open connections of one streams process, indexed by descriptor, slot and address."""
+    """The registry of one process's open TCP, TLS and WebSocket connections. A connection can be
+    found by file descriptor, by peer address, or by its slot in the shared table of connections
+    (the flow table).
+    """
 
     def __init__(
         self,

@@ -1,5 +1,5 @@
-"""The streams process: it owns the TCP, TLS and WebSocket connections and does TLS and framing, but
-no routing (design rule R15).
+"""The streams process, which owns the TCP, TLS and WebSocket connections. It does TLS and message
+framing, but no SIP routing (rule R15 in ARCHITECTURE.md).
 """
 
 from __future__ import annotations
@@ -72,7 +72,9 @@ class StreamsProcess:
         process_context.prepare_reload = self.prepare_reload
 
     def build_handshaker(self, process_context: ChildProcessContext) -> ConnectionHandshaker:
-        """Build the handshake driver from the configuration; may raise CertificateError."""
+        """Build the object that performs the PROXY, TLS and WebSocket handshakes of new
+        connections. Raise CertificateError if a configured certificate cannot be used.
+        """
         assert process_context.stream_tables is not None
         uses_tls = any(
             TRANSPORT_SPECS[listener.transport].is_secure

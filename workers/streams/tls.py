@@ -25,7 +25,10 @@ def _clear_shared_bios() -> None:
 
 
 class TlsLayer:
-    """The TLS state of one connection. `pending_output` holds protocol bytes not yet written."""
+    """Performs the TLS handshake, encryption and decryption for one connection, without any socket
+    I/O. `pending_output` holds TLS protocol bytes, such as handshake messages, that must still be
+    sent.
+    """
 
     def __init__(self, context: ssl.SSLContext, is_server: bool, name: str | None = None) -> None:
         self.ssl_object: Any = context.wrap_bio(

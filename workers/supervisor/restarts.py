@@ -31,7 +31,9 @@ class RestartChildDecision:
 
 @dataclass(frozen=True, slots=True)
 class StopServerDecision:
-    """Restart decision: stop the whole server, logging `reason`."""
+    """The decision to stop the whole server instead of restarting a failed child process. `reason`
+    is logged.
+    """
 
     reason: str
 
@@ -48,7 +50,10 @@ EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
 def decide_restart(
     exit: ProcessExit, slot: ChildSlot, stopping: bool, now: float
 ) -> RestartDecision:
-    """Decide whether and when to restart the process that has exited from `slot`."""
+    """Decide what to do after a child process has exited: restart it after a delay, stop the whole
+    server, or do nothing. `slot` is the supervisor's record of the child, and `stopping` is True if
+    the child was meant to stop.
+    """
     if stopping:
         return ExpectedExit()
     if not slot.was_ever_ready and exit.code in _FATAL_STARTUP_EXIT_CODES:

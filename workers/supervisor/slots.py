@@ -80,7 +80,9 @@ NO_DEADLINE: Final = float("inf")
 
 
 class WorkerGenerationState(enum.Enum):
-    """Lifecycle state of a worker generation."""
+    """The lifecycle state of a set of worker processes that were started together (a generation),
+    from start-up through serving and draining to exit.
+    """
 
     PREPARING = "preparing"  # its workers start alongside the serving ones
     TAKING_OVER = "taking over"  # the serving workers are handing over to it

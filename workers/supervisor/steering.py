@@ -212,7 +212,10 @@ def _resolve_bpf_jump_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Ins
 def attach_call_id_steering(
     groups: Iterable[ReuseportSocketGroup], worker_count: int, log: Log
 ) -> None:
-    """Attach the Call-ID steering program for `worker_count` workers to each socket group."""
+    """Attach a BPF program to each SO_REUSEPORT socket group, so that the kernel distributes
+    datagrams among `worker_count` workers by Call-ID. A failure is only logged, because workers can
+    also pass messages to each other.
+    """
     for group in groups:
         try:
             _attach_steering_program(group.fds[0], worker_count)

@@ -49,7 +49,9 @@ class UpgradeStateModel(BaseModel):
 
 
 class ProgramCommand(UpgradeStateModel):
-    """A program's command line and its version at the time it was started."""
+    """The command line that starts one installed version of sipherd, with its PYTHONPATH and the
+    version that it had when it was started. Upgrades and rollbacks exec this command.
+    """
 
     executable: str
     arguments: tuple[str, ...]

@@ -1,13 +1,21 @@
-"""Stands in for allocator.pyx in a server that runs as plain Python, with Python's allocator."""
+"""The plain Python substitute for allocator.pyx, sipherd's own memory allocator. Its functions do
+nothing, so Python's default allocator stays in use.
+"""
 
 
 def install() -> None:
-    """Do nothing; the compiled module replaces the allocator for Python objects."""
+    """Do nothing in plain Python. The compiled version in allocator.pyx installs sipherd's own
+    memory allocator for Python objects.
+    """
 
 
 def set_huge_pages(is_enabled: bool) -> None:
-    """Do nothing; the compiled module chooses the page size for new memory."""
+    """Do nothing in plain Python. The compiled version in allocator.pyx turns huge pages on or off
+    for newly allocated memory.
+    """
 
 
 def release_unused_pages() -> None:
-    """Do nothing; the compiled module returns its unused memory to the system."""
+    """Do nothing in plain Python. The compiled version in allocator.pyx returns the allocator's
+    unused memory to the operating system.
+    """

@@ -48,7 +48,9 @@ class MemoryTrimmer:
         self._peak_transaction_count = 0
 
     def record_transaction_count(self, transaction_count: int) -> None:
-        """Record the current transaction count and trim if a flood is over; call every second."""
+        """Record the current number of SIP transactions. If it has fallen far below a high peak,
+        return the freed heap memory to the operating system. Call this once a second.
+        """
         if transaction_count > self._peak_transaction_count:
             self._peak_transaction_count = transaction_count
         elif (

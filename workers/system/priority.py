@@ -41,7 +41,10 @@ def restore_priority(nice: int) -> None:
 
 
 def use_idle_scheduling(nice: int) -> None:
-    """Run this process only when the CPU is idle (SCHED_IDLE), until `use_normal_scheduling`."""
+    """Set this process's nice value to `nice`, and let it run only when the CPU is idle
+    (SCHED_IDLE) until `use_normal_scheduling` is called. SCHED_IDLE is skipped if the process lacks
+    the privilege to leave it again.
+    """
     # without the right to raise priority, SCHED_IDLE could not be undone
     can_undo = current_nice() < nice
     restore_priority(nice)

@@ -54,7 +54,9 @@ class EventfdWakeupListener:
         return self._poll.fileno()
 
     def clear_wakeup(self) -> None:
-        """Clear the pending wake-up."""
+        """Acknowledge a wake-up, so that this listener's descriptor is not readable again until the
+        next one.
+        """
         self._poll.poll(0)
 
 

@@ -15,7 +15,9 @@ from workers.tables.runtime_dir import read_boot_id
 
 @dataclass(frozen=True, slots=True)
 class SharedFileOpenContext:
-    """The context for opening shared files: directory, configuration and tables opened so far."""
+    """The inputs for opening a node's shared-memory files: the runtime directory, the
+    configuration, the log and the tables that have already been opened.
+    """
 
     directory: Path
     config: Config
@@ -51,7 +53,10 @@ class SharedFileSpec:
 def declare_transient_file(
     tables_attribute: str, file_name: str, table_class: Any, *size: int
 ) -> SharedFileSpec:
-    """Declare a shared file of fixed size that is recreated at every start."""
+    """Return the `SharedFileSpec` for a shared-memory file of fixed size that is recreated at every
+    start. The file is opened as a `table_class` object and stored in the `SharedTables` field named
+    `tables_attribute`.
+    """
     return SharedFileSpec(
         tables_attribute,
         file_name,

@@ -26,7 +26,9 @@ UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
 
 def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
-    """Create the rate limit table with the pipes declared in the configuration."""
+    """Create the shared table of rate limit counters, with an entry for each named limit (pipe) in
+    `[ratelimit]`.
+    """
     settings = context.config.ratelimit
     path, timing = (
         context.delete_and_get_path(RATE_LIMIT_TABLE_FILE),

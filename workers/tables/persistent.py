@@ -35,8 +35,11 @@ def declare_persistent_file(
     count_record: RecordCountFunction,
     change_table_id: int,
 ) -> SharedFileSpec:
-    """Return the declaration of a shared table file that survives a restart. The table is not
-    opened if its capacity is 0.
+    """Return the `SharedFileSpec` for a shared-memory table file that survives a restart. The table
+    is stored in the `SharedTables` field named `tables_attribute`. `capacity` is a number or a
+    function of the configuration; if it is 0, the table is not opened. `count_record` returns how
+    much a record adds to the table's count, and `change_table_id` identifies the table in the
+    shared log of table writes.
     """
 
     def open_table(context: SharedFileOpenContext) -> TableType | None:
@@ -119,7 +122,9 @@ def open_and_resize_table(
 def create_table_file(
     context: SharedFileOpenContext, table_class: type[TableType], capacity: int, path: str
 ) -> TableType:
-    """Create an empty table file with a random hash seed."""
+    """Create the shared-memory file `path` for an empty hash table of `table_class` with room for
+    `capacity` records. The table gets a random hash seed.
+    """
     seed, now = secrets.randbits(63), int(time.time())
     return table_class.create(path, capacity, seed=seed, boot_id=context.boot_id, created_at=now)
 

@@ -1,4 +1,6 @@
-"""The runtime directory, which only one server may use at a time."""
+"""Creates and locks the runtime directory, which holds the server's shared-memory files, control
+socket and secret key. The lock ensures that only one server uses it at a time.
+"""
 
 from __future__ import annotations
 

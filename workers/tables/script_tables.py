@@ -53,7 +53,10 @@ def script_table_file_name(name: str) -> str:
 def restore_bans(
     config: Config, scripts: dict[str, ScriptRecordStore], sources: FloodSourceTable | None
 ) -> None:
-    """Restore the bans that were in effect when the server stopped."""
+    """Restore the source address bans that were in effect when the server stopped. They are copied
+    from the persistent bans table in `scripts` to `sources`, the table that flood protection
+    checks.
+    """
     if sources is None:
         return
     trusted = TrustedNetworks(config.flood.trusted)

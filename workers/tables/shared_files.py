@@ -136,7 +136,9 @@ PER_WORKER_FILE_PATTERNS: Final = ("inbox-*.ring", "kept-*.set", "processes-*.ta
 
 @dataclass(slots=True)
 class SharedTables:
-    """All shared memory tables of a node, including those of each worker slot."""
+    """All tables, queues and status buffers that the processes of a node share in memory, including
+    each worker's inbox.
+    """
 
     location: LocationTable
     process_table: ProcessTable
@@ -226,7 +228,9 @@ class SharedTables:
 
 
 def inbox_file_name(worker_index: int) -> str:
-    """Return the file name of a worker slot's inbox."""
+    """Return the name of the shared-memory file that holds the inbox (message queue) of the worker
+    with this index.
+    """
     return f"inbox-{worker_index + 1}.ring"
 
 
@@ -238,7 +242,9 @@ def draining_calls_file_name(worker_index: int) -> str:
 
 
 def open_shared_tables(config: Config, log: Log) -> SharedTables:
-    """Attach or create every shared file of this node."""
+    """Open all of this node's shared-memory files at startup. Persistent files from the previous
+    run are reused, and the others are created anew.
+    """
     context = SharedFileOpenContext(config.node.runtime_dir, config, log)
     worker_files = [
         path for pattern in PER_WORKER_FILE_PATTERNS for path in context.directory.glob(pattern)

@@ -62,7 +62,9 @@ class StreamTables:
         files: Mapping[str, int],
         eventfds: tuple[int, ...],
     ) -> StreamTables:
-        """Rebuild the stream tables from inherited descriptors; connections stay open."""
+        """Rebuild the shared TCP, TLS and WebSocket resources from the file descriptors inherited
+        in a live upgrade. Existing connections stay open.
+        """
         listeners = [
             StreamListener(int(number), transport, endpoint, socket.socket(fileno=sockets[number]))
             for number, (transport, endpoint) in zip(sockets, stream_endpoints(config), strict=True)

@@ -118,14 +118,18 @@ class PeriodicTaskTimer(TimerOwner):
         self._jobs = jobs
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Run the due tasks, except on the initial call, and restart the timer."""
+        """Run the policy's periodic tasks that are due, and restart the one-second timer. The
+        initial call, with `timer` 0, only starts the timer.
+        """
         if timer:
             self._jobs.run_due_jobs()
         self._worker.transaction_layer.timers.start(now, 1.0, self, 1)
 
 
 class AutoCreatedTables(dict[str, ScriptTable]):
-    """Script tables for a policy tested without a configuration, created on first use."""
+    """The key-value tables of a policy that is tested without a configuration, by name. A table is
+    created when the policy first uses it.
+    """
 
     def __init__(self, worker: WorkerContext, directory: Path) -> None:
         super().__init__()

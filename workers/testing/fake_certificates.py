@@ -14,7 +14,9 @@ from workers.testing.fake_worker import SECRET
 
 
 def enable_stir_shaken(settings: StirSettings, worker: WorkerContext) -> None:
-    """Apply `[stir]` to a simulated worker; certificates are validated at the real time."""
+    """Enable STIR/SHAKEN in a simulated worker, with the `[stir]` settings. Certificate validity is
+    checked against the real clock, not the simulated one.
+    """
 
     def start_lookup(url: str) -> Pending:
         from workers.settings.stir_trust import TrustStore  # needs the optional cryptography

@@ -151,7 +151,9 @@ class FakeWorker:
 
     @property
     def core(self) -> ProxyCore:
-        """The current worker's `ProxyCore`; earlier ones are kept, as a kill frees nothing."""
+        """The `ProxyCore` of the simulated worker that is currently running. Those of earlier
+        workers stay in `cores`, because a killed process runs no cleanup code either.
+        """
         return self.cores[-1]
 
     def start_worker(self) -> None:
@@ -250,7 +252,9 @@ class FakeWorker:
         return self.collect()
 
     def collect(self) -> list[Sent]:
-        """Return the messages in the outbox; unreachable destinations get a transport error."""
+        """Remove and return the messages that the proxy has queued for sending. A message to an
+        address in `unreachable` is not returned; its transaction gets a transport error instead.
+        """
         sent: list[Sent] = []
         while self.layer.outbox:
             outbox, self.layer.outbox = self.layer.outbox, []
@@ -289,7 +293,9 @@ class FakeWorker:
 
 
 class Sent:
-    """One datagram that the proxy sent."""
+    """A datagram that the simulated proxy has sent, with its time, destination and listener, for
+    tests to inspect.
+    """
 
     def __init__(self, at: float, data: bytes, to: Address, listener: int) -> None:
         self.at = at
@@ -304,7 +310,9 @@ class Sent:
 
     @property
     def line(self) -> str:
-        """Method and Request-URI, or status and reason."""
+        """The message's start line without the SIP version: the method and Request-URI of a
+        request, or the status code and reason of a response.
+        """
         message = self.message
         if message.is_request:
             return f"{message.method} {message.request_uri.decode()}"

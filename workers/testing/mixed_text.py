@@ -75,7 +75,9 @@ class MixedTextChecker:
 
 
 class _Instrumenter(ast.NodeTransformer):
-    """Replaces comparisons and formatting in a policy with calls of the checker."""
+    """Rewrites a policy's syntax tree so that comparisons and string formatting go through
+    `MixedTextChecker`, which reports where bytes are mixed with str.
+    """
 
     def visit(self, node: ast.AST) -> ast.AST:
         self.generic_visit(node)

@@ -114,7 +114,10 @@ class FakeDatabase:
         changes: bool = False,
         is_typed: bool = False,
     ) -> StorageResult:
-        """Execute an SQL statement and return the result as the storage process would."""
+        """Execute an SQL statement on the in-memory database, and return a `StorageResult` as the
+        storage process would. If `changes` is True, the statement is a write, and the result is the
+        number of affected rows.
+        """
         if self.away:
             return StorageResult(QueryStatus.UNAVAILABLE, [])
         try:
@@ -204,7 +207,9 @@ def _is_digest_challenge(response: Message) -> bool:
 def credentials(
     challenge: Message, method: str, uri: str, user: str, password: str, nc: int = 1
 ) -> str:
-    """Build the (Proxy-)Authorization line for a 401 or 407 (RFC 7616), preferring MD5."""
+    """Build the Authorization or Proxy-Authorization header line that responds to the 401 or 407
+    `challenge` (RFC 7616). MD5 is used if the challenge offers it. `nc` is the nonce count.
+    """
     name = "Authorization" if challenge.status == 401 else "Proxy-Authorization"
     header = b"WWW-Authenticate" if challenge.status == 401 else b"Proxy-Authenticate"
     offers = [
@@ -249,7 +254,9 @@ class FakeWebServers(HttpLookupClient):
     def start_lookup(
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
     ) -> HttpLookup:
-        """Record an HTTP request and return a lookup that is already finished."""
+        """Record a policy's HTTP request in `asked`, and return a lookup that has already completed
+        with the response in `answers`. A URL that is not in `answers` fails as unreachable.
+        """
         self.asked.append((url, body))
         lookup = HttpLookup()
         response = self.answers.get(url)
@@ -389,7 +396,9 @@ class PolicyKit:
     def add_rule(
         self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = ""
     ) -> None:
-        """Add a row to the `dialplan` table: a regular expression and its replacement."""
+        """Add a number translation rule to the simulated `dialplan` table. `match` is a regular
+        expression, `replacement` is its substitution, and `plan` is the dial plan ID (`dpid`).
+        """
         row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
         self._dialplan_rows.append([None if item is None else item.encode() for item in row])
         self.world.worker.features[PolicyServices].dialplan.replace_rules(self._dialplan_rows)
@@ -519,7 +528,9 @@ class PolicyKit:
 
     @property
     def log(self) -> list[str]:
-        """The logged lines, each as its event phrase and fields."""
+        """The lines that the simulated proxy has logged, each as a string with the log message and
+        its fields.
+        """
         return [f"{event} {fields}" for _, event, fields in self.world.log.events]
 
     def _callee_to_tag(self, request: Message, destination: Address) -> str:
@@ -596,7 +607,9 @@ class PolicyKit:
 
 
 def build_via_line(sender: Address, number: int) -> str:
-    """Build the Via header line for a request from `sender`."""
+    """Build the Via header line for a request from the address `sender`. `number` makes the branch
+    parameter unique.
+    """
     transport, hostport = (
         TRANSPORT_NAMES[sender.transport].decode().upper(),
         sender.hostport.decode(),

@@ -1,4 +1,6 @@
-"""Schedules the timekeeper's periodic work on dialogs."""
+"""Schedules the periodic work on the dialog table: checking dialog timers, writing CDRs and
+cleaning up dialog profiles. It runs in the timekeeper process.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +89,9 @@ class DialogMaintenance:
             self._answered_call_reporter.tick(now, wall_ms)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        """Run the once-per-second dialog sweep and clean up tombstones and profiles."""
+        """Scan the dialog table for expired timers if a scan is due, purge the markers of deleted
+        dialogs, and remove ended calls from dialog profiles. Called once a second.
+        """
         if self._dialog_tracker is None or self._expiry_sweep is None:
             return
         store = self._dialog_tracker.store

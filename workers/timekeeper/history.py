@@ -49,7 +49,9 @@ HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
 
 
 class EventHistoryWriter:
-    """Writer of the history file; expires events older than `[control] history_hours`."""
+    """Writes events such as registrations, calls and rejected requests to the event history file,
+    and passes them on to the webhook. It removes events older than `[control] history_hours`.
+    """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._process_context = process_context
@@ -156,7 +158,9 @@ class EventHistoryWriter:
             self._history = None
 
     def record_event(self, event: HistoryEvent) -> None:
-        """Record one of the timekeeper's own events, or queue it if the files are not ready."""
+        """Record an event that the timekeeper process itself has detected, such as an expired
+        registration. If the history or webhook file is not open yet, the event is queued.
+        """
         if self._can_record_events:
             self._dispatch_event(event)
         else:
@@ -247,7 +251,9 @@ class EventHistoryWriter:
 def expired_binding_events(
     aor: bytes, payload: bytes | None, cutoffs: BindingExpiryCutoffs
 ) -> list[HistoryEvent]:
-    """Return an expiry event for each expired binding in an address of record's entry."""
+    """Return a history event for each binding of `aor` that has expired. `payload` is the AoR's
+    serialized location record, and `cutoffs` decides which bindings count as expired.
+    """
     if payload is None or binding_count(payload) < 0:
         return []
     return [

@@ -53,7 +53,10 @@ class OutboundRegisterScheduler:
     def start_due_registrations(
         self, gateway_sets: GatewaySetsByName, is_active_node: bool, wall: int
     ) -> None:
-        """Start the due registrations and unregistrations that this node is responsible for."""
+        """Start the outbound REGISTERs that are due for the gateways in `gateway_sets`, and
+        unregister from gateways that were disabled or removed. `is_active_node` tells whether this
+        node is the active one in its cluster, which decides which node registers.
+        """
         entries = {
             entry.name: entry for entry in unique_gateway_entries(gateway_sets) if entry.register
         }

@@ -1,4 +1,6 @@
-"""Skips the sweep of a table while nothing has changed and no record is due."""
+"""Decides when a shared table must be scanned for expired records. The scan is skipped while
+nothing has changed and no record has reached its expiry time.
+"""
 
 from __future__ import annotations
 

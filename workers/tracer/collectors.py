@@ -175,7 +175,10 @@ class TcpHepCollector(TraceCollector):
 
 
 def create_trace_collector(trace: Trace, now: float) -> TraceCollector:
-    """Create the collector that matches a trace's address: TCP, UDP or the status page."""
+    """Create the object that sends a SIP trace's HEP packets over TCP or UDP, according to the
+    trace's destination. A trace that is only shown on the status page gets a collector that sends
+    nothing.
+    """
     if trace.collector.startswith("tcp:"):
         return TcpHepCollector(trace, now)
     return (

@@ -94,7 +94,9 @@ class Tracer:
         return commit
 
     def run_iteration(self, now: float, wall_ms: int) -> int:
-        """Forward pending messages; return the milliseconds until the next iteration."""
+        """Send the SIP messages that workers have copied to the trace collectors, and run any
+        queued trace commands. Return the milliseconds until the next iteration.
+        """
         messages, wall = self._traced_message_ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
         for trace_mask, addresses, moment_ns, data in messages:
             if trace_mask == INTERNAL_MESSAGE_LISTENER_ID:

@@ -323,8 +323,9 @@ def setup_anycast_router(
     worker: WorkerContext,
     existing_router: AnycastRouter | None = None,
 ) -> AnycastRouter | None:
-    """Set up anycast routing, reusing `existing_router` on a reload; return None without
-    anycast.
+    """Create the object that passes SIP messages to the anycast node that has their transaction,
+    and connect it to the worker. On a reload, `existing_router` is reused. Return None if anycast
+    is not configured.
     """
     if not process_context.config.cluster.anycast:
         return None

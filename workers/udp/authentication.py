@@ -221,7 +221,7 @@ class DatabaseTableCacheLoader:
                 pass
 
     def reload_all_tables(self) -> None:
-        """Query all lists (domains, addresses, dialplan) from the database again.
+        """Schedule new database queries for the `domain`, `address` and `dialplan` tables.
 
         The current domain list is first applied to the worker's newly created objects.
         """
@@ -323,7 +323,9 @@ class IncrementalTaskTimer(TimerOwner):
         self.steps = steps
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Run the next step and schedule the following one, unless the task is finished."""
+        """Run the next step of the long task, and restart the timer unless the task has
+        finished.
+        """
         for _ in self.steps:
             self.worker.transaction_layer.timers.start(
                 now, INCREMENTAL_TASK_STEP_INTERVAL_S, self, timer
@@ -349,13 +351,17 @@ class PendingTableQuery(Pending):
 
 
 class QueryCallbackAdapter:
-    """Adapter that calls a callback when a `Pending` (the worker's future) finishes."""
+    """Lets a plain callback wait for a `Pending`, the worker's kind of future. The future calls
+    `resume` when it finishes, which calls the callback.
+    """
 
     def __init__(self, callback: Callable[[Pending], None]) -> None:
         self.callback = callback
 
     def resume(self, pending: Pending) -> None:
-        """Call the callback with the finished or timed-out query."""
+        """Pass `pending`, the future of a database query that has completed or timed out, to the
+        callback.
+        """
         self.callback(pending)
 
 
@@ -439,7 +445,9 @@ def auth_rules_for_child(process_context: ChildProcessContext) -> Authentication
 
 
 def broadcast_credentials_result(process_context: ChildProcessContext, notification: bytes) -> None:
-    """Broadcast the result of a credentials query to the other workers."""
+    """Tell the other workers that a database query for a user's credentials has finished.
+    `notification` holds the encoded outcome and the query's key.
+    """
     tables = process_context.tables
     for worker in tables.worker_table.active_slots():
         if worker != process_context.index and tables.inboxes[worker] is not None:

@@ -66,7 +66,9 @@ def send_datagram(fd: int, data: bytes) -> None:
 
 
 class SystemPoller(Poller):
-    """The `Poller` of a running worker; only its compiled version differs from the base class."""
+    """The epoll set and clocks that a real worker's event loop uses. In plain Python, this class
+    adds nothing to `Poller`; the compiled version in datagrams.pyx makes the system calls directly.
+    """
 
 
 class DatagramSocket(BatchSocket):

@@ -76,7 +76,9 @@ class GatewayUpdater:
         return is_loaded or self._process_context.tables.gateways.db_load_attempts > 0
 
     def tick(self) -> None:
-        """Refresh the gateways and their addresses; called once a second and after a reload."""
+        """Apply any changed gateway definitions to this worker, and refresh the gateways' resolved
+        IP addresses. Called once a second and after a reload.
+        """
         self.apply_updates_from_shared_memory()
         self._addresses.refresh_addresses()
 

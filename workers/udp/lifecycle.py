@@ -259,7 +259,10 @@ class WorkerLifecycle:
         )
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
-        """Return the policy to run, wrapped to reject new requests while stopping or draining."""
+        """Return the routing policy that this worker should run now. During shutdown, it is wrapped
+        to reject new requests with 503. While the worker drains, the same applies on any listeners
+        that it still reads. Otherwise `policy` is returned unchanged.
+        """
         if self.current_command is WorkerCommand.REJECT_NEW_REQUESTS:
             return reject_new_requests(policy, None, self.worker.counters)
         if self.current_command in DRAINING_COMMANDS and self.event_loop.sockets_being_read:

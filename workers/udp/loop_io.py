@@ -65,7 +65,10 @@ class BatchSocket:
         batch: list[IncomingDatagram],
         limit: int,
     ) -> int:
-        """Read up to `limit` datagrams, add this worker's to `batch`; return the number read."""
+        """Read up to `limit` datagrams and return how many were read. Those that this worker must
+        process are appended to `batch`, and `dispatch` passes the others to the workers that own
+        their calls. `max_wait_ns` caps the measured queueing time.
+        """
         raise NotImplementedError
 
     def send(self, outbox: list[OutboxEntry], failed: list[OutboxEntry]) -> None:

@@ -65,7 +65,10 @@ class MediaRelaySockets:
         return fd
 
     def receive(self, fd: int, client: MediaRelayClient, core: ProxyCore) -> None:
-        """Read and process a media relay's responses; an exception affects only that response."""
+        """Read a media relay's responses from the socket `fd` and pass each to `client`. If one
+        raises an exception, it is logged through `core`, and the remaining responses are still
+        processed.
+        """
         for _ in range(MAX_RESPONSES_PER_READ):
             datagram = receive_datagram(fd)
             if datagram is None:  # nothing more to read, or the relay is unreachable

@@ -1,4 +1,6 @@
-"""Sends a worker's share of the NAT keepalive pings (see proxy/registrar/nat_pings.py)."""
+"""Sends NAT keepalive pings to registered contacts. Each worker pings a part of the contacts (see
+proxy/registrar/nat_pings.py).
+"""
 
 from __future__ import annotations
 

@@ -513,7 +513,9 @@ def create_task_scheduler(
 
 
 def wrap_datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
-    """Wrap each listener's descriptors in `DatagramSocket` objects."""
+    """Return a `DatagramSocket` for each UDP socket of this worker. `listeners` holds one list of
+    file descriptors per listening address.
+    """
     return [DatagramSocket(fd, number) for number, fds in enumerate(listeners) for fd in fds]
 
 
@@ -643,7 +645,9 @@ def create_resolver(process_context: ChildProcessContext, watch: SocketWatcher) 
 
 
 def set_batch_mode(is_enabled: bool) -> None:
-    """Tune this process for throughput, or with False for latency."""
+    """Tune this process for throughput if `is_enabled`, by using batch scheduling (SCHED_BATCH) and
+    huge pages. Otherwise tune it for low latency, by turning both off.
+    """
     allocator.set_huge_pages(is_enabled)
     if is_enabled:
         priority.use_batch_scheduling()

@@ -131,8 +131,9 @@ class StoredRequestRecovery:
         )
 
     def _is_orphaned(self, row: StoredRequest) -> bool:
-        """Return True if this node is responsible for a stored request and no other running worker
-        of this node is handling it.
+        """Return True if a request stored in shared memory has lost its worker and must be resumed
+        here. This node must be responsible for the request, and no other running worker of this
+        node may be handling it.
         """
         is_own_node = row.owner_node == self.process_context.config.node.id
         if self.cluster_state is None:

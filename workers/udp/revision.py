@@ -61,7 +61,9 @@ class WorkerConfigRevision:
         self.flood_guard = create_flood_guard(process_context, self.ban_manager)
 
     def apply(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
-        """Install this revision's settings and policy hooks in a worker and its event loop."""
+        """Switch a worker and its event loop to the settings and policy handlers of this version of
+        the configuration.
+        """
         process_context, config = self.process_context, self.process_context.config
         worker.identity, worker.registrar.rules = self.server_identity, self.registrar_rules
         worker.features[Ratelimit] = self.rate_limiter
@@ -127,7 +129,9 @@ def _peer_hosts(process_context: ChildProcessContext) -> set[bytes]:
 
 
 def build_server_identity(process_context: ChildProcessContext) -> ServerIdentity:
-    """Build the server's `ServerIdentity` from its listeners, advertised addresses and domains."""
+    """Build the `ServerIdentity`, which holds the addresses and names by which this server
+    identifies itself in SIP: its listening and advertised addresses, domains and host names.
+    """
     streams = (
         ()
         if process_context.stream_tables is None

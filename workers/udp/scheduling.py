@@ -28,7 +28,10 @@ class SchedulingSwitch:
         self._messages, self._iterations = self._read_counters()
 
     def update(self) -> None:
-        """Judge the load since the previous call; this is called on each heartbeat."""
+        """Compute the average number of messages per event loop iteration since the previous call,
+        and switch to or from batch scheduling if the load has become high or low. Called on each
+        heartbeat.
+        """
         messages, iterations = self._read_counters()
         limit = STOP_BATCHING_UP_TO if self._is_batching else START_BATCHING_ABOVE
         is_high = messages - self._messages > limit * (iterations - self._iterations)

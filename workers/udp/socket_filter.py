@@ -118,7 +118,9 @@ class LoadSheddingSocketFilter:
         self.remove_filters()
 
     def update_filters(self, now: float) -> None:
-        """Update the filters to the current shedding rate and count what they dropped."""
+        """Adjust the sockets' BPF filters so that the kernel drops the share of REGISTERs that
+        overload control currently requires. Also count the datagrams that the filters have dropped.
+        """
         if now < self._updated_at + FILTER_UPDATE_INTERVAL_S:
             return
         self._updated_at = now
@@ -137,7 +139,9 @@ class LoadSheddingSocketFilter:
             self._attach_filters(drop_threshold)
 
     def remove_filters(self) -> None:
-        """Remove all filters, including any left by a previous reader of these sockets."""
+        """Remove the BPF filters that drop REGISTERs from this worker's sockets, including any that
+        an earlier worker left on them.
+        """
         self._count_filtered_drops()
         self._drop_threshold = 0
         self._unfiltered_sockets = self._get_sockets_being_read()

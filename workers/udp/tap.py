@@ -40,7 +40,8 @@ class TraceTap:
         self.last_timestamp_ns = 0  # timestamp of the last copy
 
     def trace_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
-        """Copy the matching messages of a received batch to the tracer.
+        """Send the tracer process a copy of each received SIP message in `batch` that matches an
+        active trace.
 
         Messages without a timestamp were already received once and are skipped.
         """

@@ -139,7 +139,10 @@ class TrafficStats:
             self.tap.trace_sent(outbox)
 
     def record_latency(self, waited_ns: int, processing_ns: int) -> None:
-        """Record the queueing and total latency of the messages of the finished loop iteration."""
+        """Add the messages of the event loop iteration that has just ended to the latency
+        histograms. `waited_ns` is how long they were queued, and `processing_ns` is how long it
+        took to process them.
+        """
         total = 0
         for kind in range(MESSAGE_CLASS_COUNT):
             count = self.received_count_by_message_class[kind]

@@ -32,7 +32,7 @@ def provider_policy(statement: str = "", uses_lcr: bool = False) -> str:
 
 
 def trunk_policy() -> str:
-    """Return the policy of the trunk set-up."""
+    """Return the source code of the routing policy for the SIP trunking benchmark."""
     return (SETUPS_DIR / "trunk.py").read_text()
 
 

@@ -78,7 +78,9 @@ class Transaction:
 
 
 class Agent:
-    """A phone, a carrier or a voicemail server that sends everything to one proxy."""
+    """A simulated SIP user agent (a phone, a carrier or a voicemail server) that sends all its
+    requests to one proxy.
+    """
 
     def __init__(
         self,

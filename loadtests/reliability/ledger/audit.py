@@ -62,7 +62,7 @@ def audit_traffic(
     """Compare every call with its plan and with the CDRs of all nodes.
 
     Args:
-        traffic: The ledger.
+        traffic: The calls, with what their parties observed.
         cdr_files: The CDR files of all nodes.
         was_unreplicated: Tells whether a call changed just before its node was cut off. Nothing is
             promised for such a call.

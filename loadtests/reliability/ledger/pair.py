@@ -118,7 +118,9 @@ class ProviderNode(Sipherd):
         )
 
     def start_keepalived(self) -> None:
-        """Start keepalived and `tell-keepalived` from the shipped files."""
+        """Start keepalived and its helper script `tell-keepalived`. Both use the files that sipherd
+        ships, adapted to this node's paths.
+        """
         directory = self.directory
         texts = {
             "keepalived.conf": keepalived.build_keepalived_config(VIRTUAL_IP),
@@ -179,7 +181,9 @@ class ProviderPair:
         self.split_brain_periods: list[tuple[float, float]] = []
 
     def start(self, users: int) -> None:
-        """Start both servers, and wait until the standby has the users."""
+        """Start both servers with `users` subscribers, and wait until those have been replicated to
+        the standby.
+        """
         self.active.configure(self.standby)
         self.standby.configure(self.active)
         self.active.add_users(users)
@@ -259,7 +263,9 @@ class ProviderPair:
             time.sleep(seconds / 2)
 
     def inject_graceful_shutdown(self, seconds: float) -> None:
-        """Stop the active server cleanly. As under systemd, the virtual IP leaves first."""
+        """Stop the active server cleanly. Its virtual IP is moved to the other node first, as
+        happens under systemd.
+        """
         self.active.stop_keepalived(is_clean=True)
         self._simulate_keepalived_failover(self.standby)
         self.active.stop(WAIT_TIMEOUT_S)

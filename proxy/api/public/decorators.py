@@ -278,7 +278,9 @@ def _register_handler(
     methods_or_events: tuple[str, ...] = (),
     options: dict[str, Any] | None = None,
 ) -> HandlerFunction:
-    """Check a handler's signature, and store it in the module whose code is being executed."""
+    """Check the signature of a decorated policy function, and add the function to the handler list
+    of the module that is being imported. `kind` is the decorator's name.
+    """
     is_async = kind not in _SYNCHRONOUS_DECORATORS
     signature = f"{'async ' if is_async else ''}def handler({', '.join(HANDLER_PARAMETERS[kind])})"
     if not inspect.isfunction(handler) or inspect.iscoroutinefunction(handler) != is_async:

@@ -93,7 +93,9 @@ class Dispatcher:
             return _raise_parse_error_on_await([error])
 
     def call_on_reply(self, request: InternalRequest, reply: Any) -> None:
-        """Pass a response to the `on_reply` handler."""
+        """Call the policy's `on_reply` handler with a response that is about to be forwarded, and
+        with the request that it belongs to.
+        """
         self._reply_handler(wrap_request(request), wrap_reply(request, reply))
 
     def _route_initial(self, request: InternalRequest) -> Any:
@@ -142,7 +144,9 @@ class EveryRequestDispatcher:
 
 
 def build_allow_header(methods: Collection[str]) -> bytes:
-    """Return the Allow line of a 405 response, for a policy that handles these methods."""
+    """Return the Allow header line for a 405 response. `methods` are the SIP methods for which the
+    policy has handlers.
+    """
     call_methods = ["INVITE", "ACK", "CANCEL", "BYE"] if "INVITE" in methods else []
     other_methods = sorted({*methods, "OPTIONS"} - {"INVITE", ANY_METHOD, *call_methods})
     return f"Allow: {', '.join(call_methods + other_methods)}\r\n".encode()

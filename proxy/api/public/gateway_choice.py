@@ -34,7 +34,10 @@ def select_gateways(
     turn: int | None,
     skip: str,
 ) -> list[Routes]:
-    """Return the usable gateways of a set in failover order, each in its own `Routes` object."""
+    """Return the usable gateways of a set, in the order in which `relay_to` would try them. Each is
+    wrapped in a gateway list (`Routes`) of its own, so that it can be passed to `relay_to`. See
+    `Request.select_gateways` for the arguments.
+    """
     if skip not in SKIP_MODES:
         raise ValueError(f"skip must be one of {', '.join(SKIP_MODES)}, not {skip!r}")
     worker = request.worker
@@ -63,8 +66,8 @@ def select_gateways(
 
 
 def _is_unresponsive(table: GatewayTable, gateway: Gateway) -> bool:
-    """Return True if a gateway is down for another reason than 503 responses to calls, and pings
-    can bring it up again.
+    """Return True if a gateway is marked as down and is being probed with OPTIONS pings. A gateway
+    that is down because it responded 503 to calls does not count.
     """
     return (
         bool(table.read_u32(gateway.row, IS_DOWN_FIELD))
@@ -74,7 +77,9 @@ def _is_unresponsive(table: GatewayTable, gateway: Gateway) -> bool:
 
 
 def _round_robin_order(gateways: list[Gateway], turn: int) -> list[Gateway]:
-    """Rotate a list to the gateway whose turn it is. Each has as many turns as its weight."""
+    """Return `gateways` rotated for weighted round robin. The counter `turn` selects the first
+    gateway, and each gateway comes first in proportion to its weight.
+    """
     last_turns = list(accumulate(gateway.weight for gateway in gateways))
     first = bisect(last_turns, turn % last_turns[-1]) if any(last_turns) else 0
     return gateways[first:] + gateways[:first]

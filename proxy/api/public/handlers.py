@@ -31,7 +31,7 @@ class Handlers:
     """The handlers that one policy has registered with decorators, wrapped so that a worker can
     call them with its internal objects.
 
-    The loader frees a replaced policy once nothing refers to `namespace[POLICY]` any more. Requests
+    The loader frees a replaced policy once nothing refers to its route function any more. Requests
     refer to it anyway, and each task does so while it runs.
     """
 

@@ -249,7 +249,9 @@ def header_lines(headers: NewHeaders | None) -> bytes:
 
 
 def _cached_header_id(name: str) -> int:
-    """Return the parser's ID of a header name, or 0 if it has none."""
+    """Return the numeric ID that the SIP parser uses for a header name, or 0 if the parser does not
+    know that header. The result is cached.
+    """
     cached_id = _HEADER_ID_CACHE.get(name)
     if cached_id is None:
         cached_id = header_id(encode_text(name))

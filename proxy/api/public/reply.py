@@ -96,7 +96,9 @@ class Response:
 
     @property
     def socket(self) -> str | None:
-        """The listener from which the request was sent, as "host:port"; None if `source` is."""
+        """The local listening socket from which the request was sent, as "host:port". It is None if
+        the response's transaction is no longer known.
+        """
         client = self._find_client_transaction()
         if client is None:
             return None
@@ -259,7 +261,7 @@ class RelayResult:
 
     @property
     def had_response(self) -> bool:
-        """True if any response has arrived since this relay began, even 100 Trying."""
+        """True if any response, even 100 Trying, has arrived since the request was forwarded."""
         if self.ok or self._outcome.response is not None:
             return True
         branches = () if self._fork is None else self._fork.branches[self._first_branch_index :]

@@ -699,7 +699,10 @@ class Request(RequestEditor):
 @cython.freelist(8)
 @cython.cclass
 class Authorization:
-    """The awaitable that `authorize` returns; cheaper than a coroutine on the fast path."""
+    """The awaitable that `Request.authorize` returns. Awaiting it performs digest authentication
+    and gives the user, or None. It is a class because that is faster than a coroutine when no
+    database lookup is needed.
+    """
 
     _request: InternalRequest
     _realm: bytes | None
@@ -748,7 +751,9 @@ async def transfer_call(
     music: str = "",
     renegotiate: bool = False,
 ) -> None:
-    """Carry out a REFER, and run the policy for the INVITE to the transfer target."""
+    """Perform the call transfer that a REFER requests, and run the policy to route the INVITE to
+    the transfer target. See `Request.transfer` for the options.
+    """
     call = await refer.transfer(on_leave, notify, music, renegotiate)
     if call is not None:
         assert call.policy is not None
@@ -756,12 +761,16 @@ async def transfer_call(
 
 
 def _public_result(request: ProxyRequest, result: Any) -> RelayResult:
-    """Call `wrap_result`, which is a C function when compiled and so cannot be a callback."""
+    """Convert the internal result of a relay to a `sipherd.RelayResult`. This wrapper exists
+    because `wrap_result` is a C function when compiled, and so cannot be a callback.
+    """
     return wrap_result(request, result)
 
 
 def _unwrap_gateways(gateways: Any) -> Any:
-    """Return the name of a gateway set, or the routes, for an argument of `relay_to`."""
+    """Convert the `gateways` argument of `relay_to` to its internal form: the name of a gateway
+    set, or a list of gateways (`Routes`).
+    """
     if isinstance(gateways, Gateway):
         return unwrap_selected_gateway(gateways)
     return as_text(gateways) if isinstance(gateways, bytes) else gateways

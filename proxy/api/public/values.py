@@ -37,7 +37,9 @@ def decode_text(data: bytes) -> str:
 
 
 def encode_text(text: object) -> bytes:
-    """Encode a str or a `Uri`; raise TypeError for anything else, bytes included."""
+    """Encode a str or a `Uri` from the policy as UTF-8. Raise TypeError for any other type,
+    including bytes.
+    """
     if isinstance(text, str):
         encoded: bytes = cython.cast(str, text).encode("utf-8", "surrogateescape")
         return encoded
@@ -280,12 +282,16 @@ class Gateway:
 
     @property
     def strip(self) -> int:
-        """The number of leading digits that `relay_to` removes, unless the set has `keep_uri`."""
+        """The number of leading digits that `relay_to` removes from the called number. None are
+        removed if the gateway set has `keep_uri`.
+        """
         return int(self._gateway.entry.strip)
 
     @property
     def prefix(self) -> str:
-        """The digits that `relay_to` then prepends, unless the set has `keep_uri`."""
+        """The digits that `relay_to` prepends to the called number, after it has removed `strip`
+        leading digits. They are not used if the gateway set has `keep_uri`.
+        """
         return str(self._gateway.entry.prefix)
 
     def __str__(self) -> str:
@@ -387,7 +393,7 @@ class Target:
 
     @property
     def path(self) -> str | None:
-        """The Path of the contact's registration (RFC 3327), or None."""
+        """The Path header (RFC 3327) with which this contact was registered, or None."""
         return decode_text(self._target.path) or None
 
     @property
@@ -543,7 +549,9 @@ def unwrap_target(target: Target | Uri | str) -> InternalTarget:
 
 
 def checked_uri(uri: Uri | str) -> InternalUri:
-    """Parse a URI from the policy; raise ValueError, and not a SIP error, if it is invalid."""
+    """Parse a URI that the policy has passed to the API. An invalid URI raises ValueError instead
+    of `BadMessage`, because it is the policy's error and not the SIP sender's.
+    """
     if isinstance(uri, Uri):
         view = uri
         return view._uri

@@ -111,7 +111,9 @@ def hop_address_if_ip_literal(hop: NextHop) -> Address | None:
 
 
 def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
-    """Return a next hop's addresses from the configured IP addresses `hosts`, without DNS."""
+    """Return the addresses of a next hop whose IP addresses are configured, so that no DNS lookup
+    is needed. Each IP address in `hosts` is combined with the port and transport of `hop`.
+    """
     transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
     port = hop.port or TRANSPORT_SPECS[transport].default_port
     addresses = [

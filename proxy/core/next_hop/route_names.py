@@ -30,12 +30,14 @@ class RouteNameLookup(Pending):
     pending_lookup_count = 0
 
     def start_lookup(self, request: ServerRequest, hop: NextHop) -> None:
-        """Start the lookup; it completes at once if the result is cached."""
+        """Start resolving `hop`, the host of the request's top Route entry. The lookup completes at
+        once if the DNS result is cached.
+        """
         RouteNameLookup.pending_lookup_count += 1
         request.worker.resolve(hop.host, hop.port, hop.transport, self.on_resolved)
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
-        """Complete the lookup with the resolver's result."""
+        """Complete the lookup of a Route entry's host name with the DNS result."""
         RouteNameLookup.pending_lookup_count -= 1
         self.finish(dns_result)
 

@@ -68,7 +68,9 @@ def encrypt_token(
 def decrypt_token(
     signer: Signer, context: bytes, token: bytes, is_compressed: bool = False
 ) -> list[bytes]:
-    """Decrypt a token into its strings; return [] if it is forged or made for another `context`."""
+    """Return the list of strings that `encrypt_token` has put into `token`. The list is empty if
+    the token is forged, or was encrypted for another `context`, such as another Call-ID.
+    """
     cached = signer.decrypted_token_cache.get(token)
     if cached is not None and cached[0] == context:
         return cached[1]
@@ -100,7 +102,9 @@ def put_in_bounded_cache(cache: dict[bytes, Any], key: bytes, value: Any) -> int
 
 
 def _encode_base64(raw: bytearray) -> bytes:
-    """Return URL-safe base64 without padding; binascii would need three passes for it."""
+    """Encode `raw` as URL-safe base64 without padding. The standard library is not used, because it
+    would need three passes over the data.
+    """
     size = len(raw)
     text = zeroed_buffer((size + 2) // 3 * 4)
     p, q, digits = raw, text, BASE64_DIGITS

@@ -53,7 +53,9 @@ SIPHASH_INIT_3 = 0x7465646279746573
 
 
 class SipHash:
-    """An incremental SipHash state; each module keeps one instance and reuses it."""
+    """The state of a SipHash computation to which data is added piece by piece. Each module keeps
+    one instance and reuses it.
+    """
 
     def __init__(self) -> None:
         if not cython.compiled:
@@ -61,8 +63,8 @@ class SipHash:
         self.reset_with_key(0, 0, False)
 
     def reset_with_key(self, key0: int, key1: int, fewer_rounds: bool) -> int:
-        """Start a new hash: SipHash-2-4, or with `fewer_rounds` the faster 1-3, which is not for
-        MACs.
+        """Start a new SipHash-2-4 computation with the 128-bit key `key0`, `key1`. With
+        `fewer_rounds`, the faster SipHash-1-3 is used, which must not serve as a MAC.
         """
         v = self.state
         v[0] = key0 ^ SIPHASH_INIT_0

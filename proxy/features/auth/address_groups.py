@@ -51,7 +51,9 @@ class AddressGroups(Feature):
         self._networks_by_prefix_length: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
 
     def is_in_trust_domain(self, address: Address) -> bool:
-        """Return True if the address is in any group."""
+        """Return True if an address is trusted, because the `address` table lists it in any
+        group.
+        """
         return self.group_id_for_address(address) >= 0
 
     def replace_entries(self, rows: Iterable[DatabaseRow]) -> None:
@@ -93,7 +95,9 @@ class AddressGroups(Feature):
     def find_matching_entry(
         self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
-        """Return the group's entry that matches an address, or None. Group or port 0 means any."""
+        """Return the `address` table entry in `group` that matches an IP address, port, transport
+        (`proto`) and pattern, or None. A `group` or `port` of 0 matches any.
+        """
         return _first_matching_entry(self._entries_for_ip_string(ip), group, port, proto, pattern)
 
     def find_source_entry(self, group: int, source: Address, pattern: str) -> AddressRow | None:

@@ -382,7 +382,9 @@ class Authentication(Feature):
         ) and self.user_lookup.allow_early_refresh(result)
 
     def _has_only_weaker_ha1(self, cached_result: CachedResult, credentials: Credentials) -> bool:
-        """Return True if the user has no HA1 for the algorithm tried, but one for a weaker one."""
+        """Return True if the user has no stored HA1 for the digest algorithm in `credentials`, but
+        has one for a weaker algorithm that is offered.
+        """
         used_hash = HASH_BY_ALGORITHM[credentials.algorithm]
         if cached_result.state != RESULT_FOUND or has_ha1(cached_result.body, used_hash):
             return False
@@ -414,7 +416,10 @@ class Authentication(Feature):
     def record_nonce_use(
         self, request: ServerRequest, credentials: Credentials, issued_ms: int
     ) -> int:
-        """Record one use of a nonce. Return 1 if accepted, 0 for a replay, -1 on lock timeout."""
+        """Record that a request has used the nonce in its credentials, for replay protection.
+        Return 1 if the use is accepted, 0 if it may be a replay, and -1 if the shared nonce table
+        could not be locked in time.
+        """
         worker = request.worker
         if not self.nonce_issuer.is_tracked_locally(credentials.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
@@ -456,7 +461,9 @@ class Authentication(Feature):
     def subscriber_query(
         self, name: bytes, realm: bytes, domain: bytes, full_name: bytes = b""
     ) -> SubscriberQuery:
-        """Build the database query for one subscriber."""
+        """Build the query that fetches the password or HA1 values of the user `name` from the
+        `subscriber` table. `full_name` is the digest username if that has the form name@domain.
+        """
         rules = self.rules
         return SubscriberQuery(
             name,
@@ -572,7 +579,11 @@ async def authorize(
     check_user: bool,
     password: bytes | None = None,
 ) -> User | None:
-    """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
+    """Authenticate a request by digest and return its user. On failure, reply 401, 407, 403 or 503
+    and return None. `as_registrar` selects 401 instead of 407. With `check_user`, the user must own
+    the request's From (or, for a registrar, To) address. A given `password` is used instead of the
+    stored one.
+    """
     worker = request.worker
     uri = _uri_user_must_own(request, as_registrar)
     domain = realm or b""  # a realm named by the policy is also the domain of its users

@@ -57,7 +57,9 @@ class DigestNonceIssuer:
         self._issued_count = self._nonce_table_page_bits = 0
 
     def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
-        """Return a new nonce for a realm and algorithm."""
+        """Return a new signed nonce for a digest challenge with this realm and algorithm. `source`
+        is the host that is being challenged.
+        """
         head = slice_bytes(hex_digits(now_ms, 16), 4, 16) + hex_digits(self._new_serial(now_ms), 16)
         return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
 

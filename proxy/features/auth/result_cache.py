@@ -36,7 +36,9 @@ MAX_COMMIT_ATTEMPTS = 5
 @cython.freelist(16)
 @cython.cclass
 class CachedResult:
-    """A snapshot of one cached database result."""
+    """A copy of one entry of the user cache: the result of a database query about a user, and the
+    times when it was requested and received.
+    """
 
     __slots__ = ("body", "last_query_sent_at", "record_version", "result_received_at", "state")
 
@@ -48,7 +50,9 @@ class CachedResult:
 
 
 def make_cached_result(state: int, body: bytes, now: int) -> CachedResult:
-    """Create a `CachedResult` that is not stored in the shared table."""
+    """Wrap the result of a user query in a `CachedResult`, without storing it in the shared
+    cache.
+    """
     cached_result = CachedResult.__new__(CachedResult)
     cached_result.state = state
     cached_result.body = body
@@ -143,7 +147,9 @@ class UserCache:
             return True  # the reservation is not recorded, so other processes may query too
 
     def store_result(self, key: bytes, state: int, body: bytes, now: int) -> bool:
-        """Cache a database result; return False if it could not be stored."""
+        """Cache the result of a user query under `key`. `state` says whether the user was found,
+        and `body` holds the encoded rows. Return False if the result could not be stored.
+        """
         if state != _RESULT_FOUND and self._is_negative_cache_full(now):
             self.invalidate(key)
             return False

@@ -72,7 +72,10 @@ class SubscriberQuery(UserQuery):
         return [self.username, self.domain if self.use_domain else None]
 
     def encode_result_rows(self, rows: ResultRows) -> bytes | None:
-        """Encode the user's HA1 values. Unlike the database, match the name case-sensitively."""
+        """Encode the user's HA1 values from the result rows for the cache, or return None if the
+        user is not found. The username is compared case-sensitively, even if the database ignores
+        case.
+        """
         user_rows = [row for row in rows if row[0] == self.username]
         if not user_rows:
             return None
@@ -90,7 +93,9 @@ class SubscriberQuery(UserQuery):
 
 
 def subscriber_cache_key(username: bytes, realm: bytes, domain: bytes, full_name: bytes) -> bytes:
-    """Return the cache key of a subscriber query."""
+    """Return the key under which a subscriber's HA1 values are cached. `full_name` is the digest
+    username if that has the form name@domain, and otherwise empty.
+    """
     key = b"s" + realm + b"\0" + username
     if domain and domain != realm:
         key = b"s" + domain + b"\0" + username + b"\0" + realm

@@ -85,8 +85,8 @@ class BridgedCalls:
     def store_transfer_and_next_check(
         self, record: DialogRecord, transfer_state: TransferState | None
     ) -> bool:
-        """Store the state of a transfer in a dialog record, and schedule the record's next
-        check.
+        """Store the state of a transfer in a dialog record, and recompute when the dialog's timers
+        are next due. Always return True, meaning that the record has changed.
         """
         store_transfer_state(record, transfer_state)
         record.next_check_at = next_check_time(
@@ -134,7 +134,7 @@ class BridgedCalls:
         return hand_over is not None and hand_over(INTERNAL_MESSAGE_LISTENER_ID, b"", kind + data)
 
     def end_call(self, key: bytes, reason: EndReason) -> None:
-        """End the call under `key` if it is still live."""
+        """End the call with the dialog key `key`, unless it has already ended."""
         dialog = self.load_dialog(key)
         if dialog is not None and dialog.is_live:
             self.in_dialog_sender.end_call(dialog, reason)
@@ -158,7 +158,9 @@ class BridgedCalls:
         )
 
     def build_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
-        """Build the ACK for a party's 2xx; return None if there is nothing to send."""
+        """Build the ACK for the 2xx of the party `call_end`, with the SDP `body`. Return None if no
+        ACK has to be sent, for example because the call is gone or the party is this server itself.
+        """
         party, to_caller = self.find_party(call_end), call_end.is_caller
         if party is None:
             return None
@@ -189,7 +191,9 @@ class BridgedCalls:
         return ack_request
 
     def send_ack(self, call_end: CallEndpoint, cseq: int, body: bytes) -> AckRequest | None:
-        """Send the ACK for a party's 2xx, and return it for 2xx retransmissions."""
+        """Send the ACK for the 2xx of the party `call_end`. The ACK is returned, so that it can be
+        sent again if the 2xx is retransmitted.
+        """
         ack = self.build_ack(call_end, cseq, body)
         if ack is not None:
             ack.send()

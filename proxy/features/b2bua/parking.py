@@ -59,7 +59,10 @@ NEVER_RECALL_S: Final = 10 * 365 * MAX_PARK_SECONDS
 def park(
     request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: bytes, music: bytes
 ) -> bool:
-    """Park a caller in the slot `slot_name`; return False if the slot is occupied."""
+    """Park the caller of an INVITE in the slot `slot_name`; return False if the slot is occupied.
+    After `seconds`, the call is sent to `recall_uri`, by default the user who parked it. `music` is
+    the URI of a music-on-hold server, if any.
+    """
     if not 1 <= seconds <= MAX_PARK_SECONDS:
         raise ValueError(
             f"the parking time must be 1 to {MAX_PARK_SECONDS} seconds, not {seconds!r}"
@@ -103,7 +106,9 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
 
 
 async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_anyone: bool) -> bool:
-    """Connect the caller to the call parked in the slot `slot_name`; False if the slot is empty."""
+    """Connect the caller to the call that is parked in the slot `slot_name`. Return False if the
+    slot is empty. Unless `allow_anyone` is set, the caller must be a user of the same domain.
+    """
     user = await authenticate(request) if needs_authentication(request) else None
     if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
@@ -153,7 +158,9 @@ def _create_dialog_or_reject(request: ProxyRequest) -> Dialog | None:
 
 
 def _parking_slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
-    """Return a parking slot's AoR in the called domain."""
+    """Return the address of record that identifies a parking slot: the slot's name in the domain of
+    the Request-URI.
+    """
     domains = request.worker.registrar.rules.domains
     return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 

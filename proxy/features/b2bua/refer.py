@@ -261,7 +261,10 @@ def make_server_initiated_transfer(
 
 
 def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
-    """Return the headers and body of a NOTIFY for the REFER with this CSeq (RFC 3515 §2.4.4)."""
+    """Return the headers and the sipfrag body of a NOTIFY that reports the progress of a transfer
+    (RFC 3515 §2.4.4). `cseq` is the REFER's CSeq, and `status` the status code and reason to
+    report. `is_last` terminates the subscription.
+    """
     state = b"terminated;reason=noresource" if is_last else b"active;expires=300"
     headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (cseq, state)
     return headers, b"SIP/2.0 %b\r\n" % status

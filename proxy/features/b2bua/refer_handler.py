@@ -220,7 +220,9 @@ class AcceptedTransfer:
 async def accept_refer(
     request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
 ) -> AcceptedTransfer | None:
-    """Validate and accept a REFER; return None if it was rejected or needs no new INVITE."""
+    """Validate a REFER and start the transfer that it requests. Return None if the REFER was
+    rejected or needs no new INVITE. See `Request.transfer` for the options.
+    """
     if on_leave not in TRANSFEROR_HANG_UP_MODES:
         raise ValueError(
             f"on_leave must be {' or '.join(TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}"
@@ -411,7 +413,10 @@ def _fill_state_from_refer(
 def prepare_target_call(
     bridge_manager: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
 ) -> AcceptedTransfer | None:
-    """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
+    """Build the INVITE to the transfer target, and return it in an `AcceptedTransfer`; None if the
+    transferee's call is gone. `user` is billed for the new call. After a worker crash, exactly the
+    same INVITE is built again.
+    """
     transferee = transferee_call_end(dialog, transfer_state)
     transferee_call = bridge_manager.load_dialog(transferee.dialog_key)
     record = None if transferee_call is None else transferee_call.record()
@@ -536,7 +541,9 @@ async def _relay_to_request_uri(call: ProxyRequest) -> None:
 
 
 def _via_branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes) -> bytes:
-    """Return the Via branch for an INVITE that results from a REFER."""
+    """Return the Via branch for an INVITE that results from a REFER. It is derived from the REFER,
+    so it is the same for a retransmission. `purpose` distinguishes several such INVITEs.
+    """
     return worker.signer.via_branch_for_own_request(
         purpose + refer.branch + refer.call_id + refer.from_tag
     )

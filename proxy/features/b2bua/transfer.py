@@ -350,7 +350,9 @@ class Transfer(TransferorDialog):
         )
 
     def back_off_after_glare(self) -> None:
-        """Back off after re-INVITE glare; fail with 491 after too many retries."""
+        """Schedule a retry of the re-INVITE to the transferee after glare (RFC 3261 §14.1). After
+        too many retries, the transfer fails with 491.
+        """
         self.glare_retries += 1
         if self.glare_retries > MAX_GLARE_RETRIES:
             self.abort_after_target_answered(b"491 Request Pending")
@@ -443,7 +445,9 @@ class Transfer(TransferorDialog):
             self.bridge_calls()
 
     def bridge_calls(self) -> None:
-        """Bridge the transferee's and the target's dialog records; this is idempotent."""
+        """Link the dialog records of the transferee and the transfer target, so that in-dialog
+        requests pass between the two calls. Calling this again has no further effect.
+        """
         dialog, state = self.load_dialog_and_state()
         if dialog is None or state is None:
             return
@@ -715,7 +719,9 @@ class Transfer(TransferorDialog):
         self._start_timer(CLEANUP_TIMER_ID)
 
     def _start_timer(self, timer: int) -> None:
-        """Start one of the transfer's timers with the transaction timeout (64*T1)."""
+        """Start the transfer's timer with the ID `timer`. It expires after the transaction timeout
+        (64*T1).
+        """
         layer = self.worker.transaction_layer
         layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
 

@@ -156,7 +156,9 @@ class CallTracker(DialogObserver):
                 self.takeover.attach_policy_replay(request, dialog)
 
     def before_forward(self, relay: Relay) -> int:
-        """Track a request before it is forwarded; return 0, or a status to reject it with."""
+        """Create or update the dialog record of a request that is about to be forwarded. Return 0
+        to allow the request, or the status code with which to reject it.
+        """
         if len(relay.message.to_tag) > 0:
             dialog = self.find_dialog(relay)
             if dialog is not None:
@@ -454,7 +456,9 @@ class CallTracker(DialogObserver):
     def _on_initial_response(
         self, dialog: Dialog, fork: BranchOwner, branch: Branch, message: Message, contact: bytes
     ) -> None:
-        """Record a 1xx or 2xx to the initial INVITE; `contact` is empty unless it was rewritten."""
+        """Update the dialog record from a 1xx or 2xx to the initial INVITE. `contact` is the
+        callee's Contact if it was rewritten, and otherwise empty.
+        """
         relay, client = fork.relay, branch.client_transaction
         assert client is not None
         destination = client.address
@@ -503,7 +507,9 @@ class CallTracker(DialogObserver):
             self.bridge_manager.end_other_leg(dialog)
 
     def _apply_target_refresh(self, relay: Relay, contact: bytes, real_address: bytes) -> None:
-        """Apply a target refresh (2xx to a re-INVITE or UPDATE) to both parties' contacts."""
+        """Store both parties' new Contacts in the dialog record after a 2xx to a re-INVITE or
+        UPDATE (a target refresh). `contact` and `real_address` are those of the responder.
+        """
         dialog = relay.dialog
         if dialog is None:
             return
@@ -650,7 +656,9 @@ class CallTracker(DialogObserver):
     # -- policy functions -------------------------------------------------------------------------
 
     def validate_in_dialog_request(self, relay: Relay) -> Validity:
-        """Validate an in-dialog request against the stored dialog state."""
+        """Check the CSeq, Request-URI and Route of an in-dialog request against its dialog record,
+        and return the result as a `Validity`.
+        """
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return Validity.NO_DIALOG

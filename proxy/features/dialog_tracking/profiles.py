@@ -25,7 +25,9 @@ def require_call_tracker(worker: WorkerContext) -> CallTracker:
 def track_call(
     request: ProxyRequest, flags: str = "", timeout: int = 0, sharing_tag: StrOrBytes = ""
 ) -> bool:
-    """Track the dialogs that an initial INVITE creates; return False if the table is full."""
+    """Start dialog tracking for an initial INVITE; return False if the dialog table is full. See
+    `Request.create_dialog` for the options.
+    """
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("only an initial INVITE can create a dialog")
     calls, relay = require_call_tracker(request.worker), request.relay_state
@@ -51,7 +53,9 @@ def track_call(
 def add_to_profile(
     request: ProxyRequest, name: StrOrBytes, value: StrOrBytes, limit: int | None
 ) -> bool:
-    """Count a request's call in a profile; return False if that already has `limit` calls."""
+    """Count a request's call in the dialog profile `name` (a named group of calls) under `value`.
+    Return False if `limit` calls are already counted there, or if the dialog table is full.
+    """
     if limit is not None and request._is_emergency():
         limit = None
     dialog = request._dialog()
@@ -71,6 +75,8 @@ def add_to_profile(
 
 
 def remove_from_profile(request: ProxyRequest, name: StrOrBytes, value: StrOrBytes) -> bool:
-    """Remove a request's call from a profile; return False if it was not in it."""
+    """Stop counting a request's call in the dialog profile `name` under `value`. Return False if it
+    was not counted there.
+    """
     dialog = request._dialog()
     return dialog is not None and dialog.leave_profile(as_bytes(name), as_bytes(value))

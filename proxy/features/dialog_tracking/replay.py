@@ -77,7 +77,9 @@ class CallReplay(TimerOwner):
         worker.transaction_layer.timers.start(worker.now, 0.0, self, 0)
 
     def defer_message(self, process_message: Callable[[], None]) -> None:
-        """Postpone a response or CANCEL until the call's transactions exist."""
+        """Postpone a response or CANCEL until the transactions of a taken-over call have been
+        restored. The callback `process_message` then handles it.
+        """
         if len(self.deferred_messages) < MAX_DEFERRED_MESSAGES:
             self.deferred_messages.append(process_message)
 
@@ -117,7 +119,9 @@ class CallReplay(TimerOwner):
         return self.branch_groups_to_restore[0][0]
 
     def defer_cancel_until_restored(self, reason: bytes) -> None:
-        """Cancel the request once its branches are restored."""
+        """Remember a CANCEL for an INVITE that is being taken over from another worker, and apply
+        it once the INVITE's branches are restored. `reason` holds its Reason header lines.
+        """
         self.cancel_reason = reason
 
     def restore_next_relay_branches(self, targets: list[Target] | None) -> None:

@@ -120,7 +120,7 @@ def resume_stored_request(
 class CallTakeover:
     """Lets this worker take over unanswered calls from crashed workers and other cluster nodes.
 
-    `process` is the worker's PID. `owns_call_id_hash` tells from a Call-ID hash whether this is the
+    `pid` is the worker's PID. `owns_call_id_hash` tells from a Call-ID hash whether this is the
     worker that receives the call's messages (R3).
     """
 

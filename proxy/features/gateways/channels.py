@@ -55,7 +55,9 @@ def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int:
 def is_channel_free(
     request: ProxyRequest, table: GatewayTable, gateway: Gateway, resource: str
 ) -> bool:
-    """Return True if a gateway is enabled, ready and probably below its call limit."""
+    """Return True if a gateway is enabled, available and below its concurrent call limit. No
+    channel is reserved, so another call may still take the last one.
+    """
     worker, row = request.worker, gateway.row
     if table.is_disabled(row) or not table.is_gateway_available(row, worker.wall_ms):
         return False
@@ -65,7 +67,9 @@ def is_channel_free(
 def is_below_call_limit(
     request: ProxyRequest, table: GatewayTable, gateway: Gateway, resource: str
 ) -> bool:
-    """Return True if a gateway's call limit probably admits the request."""
+    """Return True if a gateway is below its concurrent call limit, or if the request is an
+    emergency call. No channel is reserved, so another call may still take the last one.
+    """
     limit = _call_limit(table, gateway, resource)
     if limit == UNLIMITED_CALLS or request.is_emergency:
         return True
@@ -134,7 +138,7 @@ def acquire_channel(
 
 
 def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
-    """Release the request's channel on a gateway."""
+    """Stop counting a request's call against a gateway's concurrent call limit."""
     if request.relay_state.is_invite and request.worker.dialog_tracker is not None:
         remove_from_profile(request, GATEWAY_CALLS_PROFILE, gateway.encoded_name)
         if resource:

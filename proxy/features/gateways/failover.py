@@ -204,7 +204,9 @@ class GatewayFailover:
         self.failed_before_takeover = False  # the attempt had failed before the call was taken over
 
     def _select_gateway_set(self) -> None:
-        """Choose the gateways and timeouts; raise ValueError if there is no such set."""
+        """Look up the members and the failover timeouts of the gateway set that the policy has
+        passed to `relay_to`. Raise ValueError if there is no such set.
+        """
         gateways = self.request.worker.features.get(Gateways)
         if gateways is None:
             raise RuntimeError("this node has no gateways")
@@ -434,7 +436,9 @@ class GatewayFailover:
 
 
 def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
-    """Return True if a gateway is enabled, ready and probably below its call limit."""
+    """Return True if a gateway is enabled, available and below its concurrent call limit. No
+    channel is reserved, so another call may still take the last one.
+    """
     return is_channel_free(request, request.worker.features[Gateways].table, gateway, resource)
 
 

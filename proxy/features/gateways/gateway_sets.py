@@ -149,7 +149,9 @@ class Gateways(Feature):
     def create_gateway_selector(
         self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
     ) -> GatewaySelector:
-        """Return the iterator that selects gateways from a set for one request."""
+        """Return the selector that yields the gateways of the set `members` in the order in which
+        one request tries them. Requests with the same `key` get the same order.
+        """
         calls = (
             partial(self.estimated_calls, worker, resource)
             if members.order == ORDER_BY_FREE_CAPACITY
@@ -188,7 +190,9 @@ def sending_gateway(request: ProxyRequest) -> Gateway | None:
 
 
 def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | None) -> Routes:
-    """Return the gateways for a number from the dynamic routing tables."""
+    """Return the gateways that the dynamic routing table `dr_rules` lists for the called `number`.
+    `group` is the rule group; if it is None, the group of `caller` is used.
+    """
     gateways: Gateways | None = worker.features.get(Gateways)
     if gateways is None or gateways.router is None:
         raise RuntimeError(

@@ -33,7 +33,9 @@ class GatewayProber:
         self.worker = worker
 
     def start_probe(self, data: bytes) -> None:
-        """Send an OPTIONS ping to a gateway; `data` is Call-ID, NUL, gateway name."""
+        """Send an OPTIONS ping to a gateway. `data` holds the ping's Call-ID and the gateway's
+        name, separated by a NUL byte.
+        """
         call_id, _, name = data.partition(b"\0")
         gateways: Gateways | None = self.worker.features.get(Gateways)
         gateway = None if gateways is None else gateways.gateway(name.decode())

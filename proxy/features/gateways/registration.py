@@ -61,7 +61,8 @@ CSEQS_RESERVED_PER_REGISTRATION: Final = 8
 
 
 class GatewayRegistration(NamedTuple):
-    """An order from the `timekeeper` process to a worker to register a trunk at its carrier.
+    """An internal message in which the `timekeeper` process tells a worker to register a trunk at
+    its carrier.
 
     `entry.register` is the expiry to ask for, in seconds; 0 unregisters.
     """
@@ -73,8 +74,8 @@ class GatewayRegistration(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> GatewayRegistration:
-        """Decode the JSON order to register a trunk that the `timekeeper` process has sent to this
-        worker.
+        """Decode the JSON message in which the `timekeeper` process tells this worker to register a
+        trunk.
         """
         call_id, cseq, name, attempt, *account = orjson.loads(data)
         entry = GatewayEntry(name, **dict(zip(REGISTRATION_FIELDS, account, strict=True)))
@@ -82,8 +83,8 @@ class GatewayRegistration(NamedTuple):
 
     @property
     def encoded_message(self) -> bytes:
-        """This trunk registration order as JSON, the form in which the `timekeeper` process sends
-        it to a worker.
+        """This trunk registration as the JSON message that the `timekeeper` process sends to a
+        worker.
         """
         return orjson.dumps(
             (
@@ -102,9 +103,7 @@ class GatewayRegistration(NamedTuple):
 
     @property
     def as_unregistration(self) -> GatewayRegistration:
-        """A copy of this trunk registration order with an expiry of 0, which unregisters the
-        trunk.
-        """
+        """A copy of this trunk registration with an expiry of 0, which unregisters the trunk."""
         return self._replace(entry=self.entry._replace(register=0))
 
 

@@ -1,4 +1,6 @@
-"""Encoding of the rows of a policy's query; a `TYPED_QUERY` gives each value a type prefix."""
+"""Encodes the result rows of a policy's SQL query for sending them to the worker. In a typed query,
+each value has a one-letter prefix that gives its type.
+"""
 
 from __future__ import annotations
 

@@ -40,7 +40,9 @@ class AnchoredFork(Fork):
     """A fork that passes the SDP of its request and responses through the media relay."""
 
     def init_media(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
-        """Initialise the media relay state of the fork."""
+        """Initialise the fields with which this fork has SDP rewritten by the media relay.
+        `message` is the request before any rewriting.
+        """
         self.media_anchor = media
         self.original_request = message
         # rewritten requests by Via branch; the key b"" is for an offer that all branches share

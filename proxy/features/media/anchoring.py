@@ -462,7 +462,9 @@ class SdpRewrite:
             )
 
     def _fail(self) -> None:
-        """Report that no media relay accepted the SDP, or let a new call bypass the relays."""
+        """Handle an SDP that no media relay has accepted, by calling the callback with None. If
+        bypass is configured, a new call continues without a media relay instead.
+        """
         worker = self.media_anchor.worker
         worker.counters.add(MEDIA_FAILURES, 1)
         session = load_media_session(self.dialog)

@@ -6,9 +6,13 @@ from proxy.core.context import WorkerContext
 
 
 class MediaBypass:
-    """Installed in a worker while `[media] when_unavailable` is "bypass"."""
+    """A marker that lets a new call proceed without a media relay if no relay accepts it. It is
+    installed in a worker while `[media] when_unavailable` is "bypass".
+    """
 
 
 def configure_media_bypass(worker: WorkerContext, when_unavailable: str) -> None:
-    """Apply the setting `[media] when_unavailable` to a worker."""
+    """Set whether a worker forwards a call without a media relay if no relay accepts it. It does so
+    if the setting `when_unavailable` is "bypass".
+    """
     worker.features[MediaBypass] = MediaBypass() if when_unavailable == "bypass" else None

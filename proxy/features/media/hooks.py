@@ -30,7 +30,9 @@ class MediaHooks(Feature):
         self.worker = worker
 
     def create_fork(self, relay: Relay) -> Any:
-        """Return a fork that rewrites SDP, for an anchored call or an in-dialog offer."""
+        """Return a fork that rewrites SDP, if the call uses a media relay or the request is an
+        in-dialog request that may start an SDP exchange. Otherwise return None.
+        """
         dialog = relay.dialog
         if dialog is None:
             return None

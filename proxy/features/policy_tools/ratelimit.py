@@ -74,7 +74,9 @@ class Ratelimit:
 def check_rate_limit(
     worker: WorkerContext, name: str, limit: int | None, algorithm: str | None
 ) -> bool:
-    """Return True, and count the use, if one of the worker's pipes admits one more."""
+    """Check the rate limit called `name` (an OpenSIPS pipe). If this use is within the limit, count
+    it and return True. `limit` and `algorithm` override the configured values.
+    """
     rate_limiter = worker.features.get(Ratelimit)
     if rate_limiter is None:
         raise RuntimeError("this node has no pipes")

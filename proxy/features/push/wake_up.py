@@ -176,7 +176,9 @@ class PushNotifier(Feature):
         return True
 
     def _send_push(self, waiting_branch: BranchAwaitingPush, event: str) -> None:
-        """Send a push notification for `event` without waiting for the result."""
+        """Send a push notification to the phone of `waiting_branch`, without waiting for the push
+        service's response. `event` tells the app what has happened, such as "cancel".
+        """
         worker = self.worker
         if HttpLookupClient not in worker.features:
             return

@@ -106,7 +106,9 @@ class DelayedRegisterResponses(Feature):
         return True
 
     def send_responses_once_stored(self, data: bytes = b"") -> None:
-        """Send the responses whose changes the database has stored."""
+        """Send the delayed responses to all REGISTERs whose binding changes have now reached the
+        database. `data` is not used.
+        """
         stored_position = self.change_ring.processed_position(self.change_ring_reader_index)
         # read after `stored_position`, so it has all rejections up to there
         has_new_rejections = self.rejected_writes.reload_if_changed()

@@ -95,7 +95,9 @@ class SqlOnlyLocationClient(Feature):
         return True
 
     def pass_register_to_storage(self, request: ServerRequest) -> None:
-        """Pass a REGISTER to the storage process; the response is sent without the policy."""
+        """Pass a REGISTER to the storage process, which saves its bindings in the database. The
+        response is sent when that is done, and the policy does not wait for it.
+        """
         if not request.ensure_transaction():
             return
         request.is_response_deferred = True

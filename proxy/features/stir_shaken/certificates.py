@@ -73,7 +73,9 @@ class SignerCertificateCache:
         self._certificates_by_url: OrderedDict[str, SignerCertificate] = OrderedDict()
 
     def get_cached_certificate(self, url: str, now: int) -> SignerCertificate | None:
-        """Return the credential for a URL; None if it is unknown or has expired."""
+        """Return the cached signer's certificate for `url`, or None if it is not cached or has
+        expired.
+        """
         credential = self._certificates_by_url.get(url)
         if credential is None or credential.expires_at <= now:
             return None
@@ -81,7 +83,9 @@ class SignerCertificateCache:
         return credential
 
     async def fetch(self, request: ProxyRequest, url: str) -> SignerCertificate:
-        """Get the credential for a URL from `lookups`; raise VerificationError if that fails."""
+        """Have the `lookups` process download and validate the signer's certificate at `url`, and
+        return it. Raise VerificationError if that fails.
+        """
         request.count_policy_operation()
         response: HttpResult = await self._start_http_lookup(CERTIFICATE_LOOKUP_PREFIX + url)
         if response.failure:

@@ -129,7 +129,7 @@ class RequestStore(Feature):
             return False
 
     def delete_expired_requests(self, cutoffs: BindingExpiryCutoffs) -> None:
-        """Delete expired rows from the table."""
+        """Delete the requests that were stored for crash recovery and have expired."""
         for keys in iter_batches(partial(self.table.scan_expired, cutoffs.now), SCAN_BATCH_ROWS):
             for key in keys:
                 try:
@@ -149,8 +149,8 @@ class RequestStore(Feature):
 
 
 def stored_request_key(request: Message, phone: bytes = b"") -> bytes:
-    """Return the table key under which a request that waits for `phone` is stored. All workers
-    compute the same key.
+    """Return the key under which a request is stored for crash recovery. `phone` identifies the
+    phone that the request is waiting for, if any. All workers compute the same key.
     """
     key_parts = (request.branch, request.call_id, request.from_tag, phone)
     return blake2b(b"\0".join(key_parts), digest_size=16).digest()

@@ -46,7 +46,10 @@ class ProtectedAddresses:
         self.set_gateways(None)
 
     def set_gateways(self, gateways: Any) -> None:
-        """Protect the gateways of a `Gateways` feature, which imports this one; None for none."""
+        """Set the gateways whose addresses toll fraud protection guards. `gateways` is the worker's
+        `Gateways` object, or None if there are no gateways. It is typed `Any` because its module
+        imports this one.
+        """
         self.gateways = gateways
         self._gateway_sources: GatewaySourceIndex | None = gateways and gateways.sources
 

@@ -548,7 +548,9 @@ class InDialogSender:
     def _with_credentials(
         self, content: RequestContent, digest_client: DigestClient | None, method: str, uri: bytes
     ) -> RequestContent:
-        """Return the content with authorization headers, or unchanged if there was no challenge."""
+        """Return a request's headers and body (`content`) with digest authorization headers added.
+        It is unchanged if `digest_client` is None, because there was no challenge.
+        """
         if digest_client is None:
             return content
         cnonce = new_cnonce(self.worker.features[Gateways].random_float)
@@ -576,7 +578,9 @@ class InDialogSender:
         content: RequestContent,
         on_response: ResponseHandler | None,
     ) -> None:
-        """Deliver an in-dialog request to a callee that is this server itself."""
+        """Deliver an in-dialog request internally, because this server itself is the callee, as in
+        a parked call.
+        """
 
         def deliver() -> None:
             self.bridge_manager.local_uas.on_generated_request(
@@ -772,7 +776,10 @@ def clear_pending_bye(
     intervals: DialogTimerSettings,
     status: int = 0,
 ) -> bool:
-    """Clear one pending BYE in the dialog record; return False if it was not pending."""
+    """Record in a dialog record that a BYE no longer has to be sent. `tag` selects the callee leg,
+    and `pending_bye_flag` the BYE to the caller or to the callee. Return False if that BYE was not
+    pending.
+    """
     leg = record.find_callee(tag)
     if leg is None or not leg.flags & pending_bye_flag:
         return False

@@ -74,7 +74,9 @@ class _SchemaGeneratorWithoutTitles(GenerateJsonSchema):
 
 
 def build_document(resources: Collection[Resource]) -> JsonObject:
-    """Return the OpenAPI document."""
+    """Build the OpenAPI document that describes the provisioning API, with a collection path and a
+    record path for each of `resources`.
+    """
     paths = {}
     for resource in resources:
         collection = f"{BASE_PATH}/{resource.name}"

@@ -70,7 +70,9 @@ def find_target(path: str) -> ApiTarget | None:
 
 
 def parse_record_id(target: ApiTarget, config: Config) -> str:
-    """Return the canonical id of the record that a URL names."""
+    """Extract the record id from the path of an API request, and return it in the normalized
+    spelling under which it is stored. Raise `Problem` if it is malformed.
+    """
     values = []
     for parameter, segment in zip(target.resource.parameters, target.path_segments, strict=True):
         try:

@@ -322,7 +322,9 @@ def create_originated_call(
 
 
 def parse_entity(parameter: str, value: str) -> B2bEntity:
-    """Parse an OpenSIPS entity parameter: an id, a URI and the caller name to display."""
+    """Parse one party of a click-to-dial command, written as ID,URI or ID,URI,DISPLAY-NAME as in
+    OpenSIPS. `parameter` is the name of the command parameter, for error messages.
+    """
     name, _, rest = value.partition(",")
     uri, _, display_name = rest.partition(",")
     if not name.strip():

@@ -36,7 +36,9 @@ DIALOGS_DISABLED_MESSAGE: Final = "Dialog tracking is disabled: [dialog] enabled
 
 
 class DialogCommandBase(CommandGroup):
-    """Base class for management commands that operate on tracked dialogs."""
+    """Base class for the management commands on calls. It provides the methods that find, list and
+    terminate dialogs.
+    """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)

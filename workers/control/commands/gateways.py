@@ -73,7 +73,9 @@ STATE_VALUES_HINT: Final = "state must be a (active), i (inactive) or p (probing
 
 
 class GatewayTableCommands(CommandGroup):
-    """Base class for commands on gateways or media relays that may come from a database."""
+    """Base class for the management commands on gateways and media relays. It gives access to their
+    definitions and shared state, and can reload their database tables.
+    """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)

@@ -232,7 +232,9 @@ def describe_history_event(
     search_term: bytes,
     formatter: HistoryEventFormatter = PLAIN_TEXT_FORMATTER,
 ) -> str:
-    """Describe an event in one sentence, adding context from related events."""
+    """Describe a history event in one English sentence, worded for the operator's `search_term`. If
+    a call failed because the callee was not registered, add since when, as found in `history`.
+    """
     offline_since = (
         _describe_offline_since(history, event)
         if event.rejected_by == REJECTED_NO_REGISTERED_PHONE

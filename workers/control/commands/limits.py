@@ -26,7 +26,9 @@ MAX_PID_GAIN = 1e6
 
 
 class LimitCommands(CommandGroup):
-    """Management commands for rate limit pipes and banned source addresses."""
+    """Management commands for named rate limits, which OpenSIPS calls pipes, and for banned source
+    addresses.
+    """
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         super().__init__(process_context)
